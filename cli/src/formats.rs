@@ -155,6 +155,9 @@ pub(crate) struct ParsedLine {
     pub(crate) lineage: Lineage,
     /// True if the error is fatal, so that nothing after it can be read.
     pub(crate) is_fatal: bool,
+    /// The option that must select the file's dialect, if the line is ambiguous. Earlier records of the file may
+    /// then be wrong too.
+    pub(crate) required_option: Option<&'static str>,
 }
 
 impl ParsedLine {
@@ -164,6 +167,14 @@ impl ParsedLine {
             record: Err(reason),
             lineage: Lineage::Unknown,
             is_fatal,
+            required_option: None,
+        }
+    }
+
+    fn ambiguous(line: u64, reason: String, option: &'static str) -> Self {
+        Self {
+            required_option: Some(option),
+            ..Self::failed(line, reason, true)
         }
     }
 }

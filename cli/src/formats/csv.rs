@@ -62,6 +62,30 @@ impl<R: Read> CsvReader<R> {
             state: State::New,
         }
     }
+
+    /// Describes the error of the next row. Skips its line if parsing can resume, and otherwise ends the file.
+    fn on_row_error(&mut self, error: RowError, style: Style) -> ParsedLine {
+        let may_be_tsv = style.separator != b','
+            && matches!(error, RowError::UnclosedQuote(_) | RowError::TextAfterQuote(..));
+        let required_option = match error {
+            RowError::Ambiguous(_, option) => Some(option),
+            _ => (may_be_tsv && dialect::may_be_unquoted(style)).then_some("--from"),
+        };
+        let (line, mut reason, can_resume) = error.describe(&mut self.source);
+        if may_be_tsv {
+            reason += "; if all quotes in the file are data, pass ";
+            reason += &dialect::unquoted_options(style.separator);
+        }
+        if can_resume && let Ok((_, length)) = self.source.line_length(0) {
+            self.source.consume(length);
+        } else {
+            self.state = State::Done;
+        }
+        match required_option {
+            Some(option) if !can_resume => ParsedLine::ambiguous(line, reason, option),
+            _ => ParsedLine::failed(line, reason, !can_resume),
+        }
+    }
 }
 
 impl<R: Read> Iterator for CsvReader<R> {
@@ -94,26 +118,15 @@ impl<R: Read> Iterator for CsvReader<R> {
                 Ok(Some(row)) => row,
                 Ok(None) => return None,
                 Err(error) => {
-                    let separator = table.style.separator;
-                    let may_be_tsv = separator != b',' && !matches!(error, RowError::Other(_));
-                    let (line, mut reason, can_resume) = error.describe(&mut self.source);
-                    if may_be_tsv {
-                        reason += "; if all quotes in the file are data, pass ";
-                        reason += &dialect::unquoted_options(separator);
-                    }
-                    if can_resume && let Ok((_, length)) = self.source.line_length(0) {
-                        self.source.consume(length);
-                    } else {
-                        self.state = State::Done;
-                    }
-                    return Some(ParsedLine::failed(line, reason, !can_resume));
+                    let style = table.style;
+                    return Some(self.on_row_error(error, style));
                 }
             };
             if let Err(reason) =
                 dialect::resolve(&mut row, &mut self.source, table.columns.len(), &mut table.style)
             {
                 self.state = State::Done;
-                return Some(ParsedLine::failed(line, reason, true));
+                return Some(ParsedLine::ambiguous(line, reason, "--from"));
             }
             if let Some(remark) = table.damage_remark(&row, self.source.peeked(row.length)) {
                 self.settings.remarks.add(remark);
@@ -156,7 +169,7 @@ impl<R: Read> Iterator for CsvReader<R> {
                 Ok(false) => continue,
                 Err(reason) => {
                     self.state = State::Done;
-                    return Some(ParsedLine::failed(line, reason.to_owned(), true));
+                    return Some(ParsedLine::ambiguous(line, reason.to_owned(), "--from"));
                 }
             }
             let record = if repeats {
@@ -169,6 +182,7 @@ impl<R: Read> Iterator for CsvReader<R> {
                 record,
                 lineage: Lineage::Unknown,
                 is_fatal: false,
+                required_option: None,
             });
         }
     }
@@ -398,6 +412,13 @@ impl Table {
         if !is_object && names(header).iter().any(|name| is_same_name(name, NAMES[3])) {
             value_columns.clear();
         }
+        // A key of one column is rejected if it is empty, whatever that means.
+        let key_parts = match &mapping {
+            Some((mapping, names)) if mapping.keys.len() > 1 => {
+                Vec::from_iter((0..names.len()).filter(|column| mapping.keys.contains(&names[*column])))
+            }
+            _ => Vec::new(),
+        };
         let indents = header.cells.iter().map(indent).collect();
         Ok(Self {
             style,
@@ -407,7 +428,7 @@ impl Table {
             indents,
             double_backslash_line: None,
             control_escape_line: None,
-            nulls: NullMarker::new(settings, (value_columns, is_object)),
+            nulls: NullMarker::new(settings, key_parts, (value_columns, is_object)),
         })
     }
 
@@ -452,19 +473,23 @@ impl Table {
             .control_escape_line
             .filter(|_| self.style.escapes == Escapes::Quotes)
         {
-            return Err(RowError::Other(format!(
+            let reason = format!(
                 "quotes are written as \\\" in this file, and line {line} has \\n, \\r or \\t, which may mean a control \
                  character; if it does, pass --backslash-escapes, and otherwise --from csv"
-            )));
+            );
+            return Err(RowError::Ambiguous(reason, "--from"));
         }
         match self
             .double_backslash_line
             .filter(|_| self.style.escapes == Escapes::Quotes)
         {
-            Some(double_backslash_line) => Err(RowError::Other(format!(
-                "quotes are written as \\\" in this file, and line {double_backslash_line} has \\\\, which may mean one backslash or two; \
+            Some(double_backslash_line) => Err(RowError::Ambiguous(
+                format!(
+                    "quotes are written as \\\" in this file, and line {double_backslash_line} has \\\\, which may mean one backslash or two; \
                  if it is one, pass --backslash-escapes; if it is two, write the quotes twice instead"
-            ))),
+                ),
+                "--backslash-escapes",
+            )),
             None => Ok(Some(row)),
         }
     }

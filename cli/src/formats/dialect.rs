@@ -11,12 +11,16 @@ use crate::cli::Origin;
 const AMBIGUOUS_ESCAPES: &str = "cqlsh may have escaped this row once or twice; pass --from cqlsh-double if \
     the file has \\\\n for a line break and four backslashes for one, as with current Python versions, and \
     otherwise --from cqlsh-single";
-const NOT_ESCAPED_TWICE: &str = "this row is not escaped twice; import the file with --from cqlsh-single, \
-    and with --overwrite if earlier rows have backslashes";
+const NOT_ESCAPED_TWICE: &str = "this row is not escaped twice; import the file with --from cqlsh-single";
 
 /// The separators of the dumps that never quote a cell: tabs from PostgreSQL, MySQL and jq, and bars from sqlite3
 /// and `psql -A`. Tools that write commas or semicolons quote as in RFC 4180.
 const DUMP_SEPARATORS: [u8; 2] = [b'\t', b'|'];
+
+/// Returns true if the file may be a dump in which all quotes are data.
+pub(super) fn may_be_unquoted(style: Style) -> bool {
+    style.origin.is_none() && DUMP_SEPARATORS.contains(&style.separator)
+}
 
 /// Finishes decoding `row`, which is the next row of `source`, in a table of `width` columns. Updates `style` if
 /// the file shows its dialect.
@@ -27,7 +31,7 @@ pub(super) fn resolve<R: Read>(
     style: &mut Style,
 ) -> Result<(), String> {
     match style.origin {
-        None if DUMP_SEPARATORS.contains(&style.separator) && row.cells.iter().any(|cell| cell.quoted) => {
+        None if may_be_unquoted(*style) && row.cells.iter().any(|cell| cell.quoted) => {
             // An escaped separator or line break would defeat the count of cells.
             if style.escapes == Escapes::All || !has_necessary_quotes(source, width, *style) {
                 return Err(format!(

@@ -106,6 +106,7 @@ impl<R: Read> Iterator for JsonReader<R> {
                         record: Ok(record),
                         lineage,
                         is_fatal: false,
+                        required_option: None,
                     });
                 }
                 Err(reason) => return Some(ParsedLine::failed(object.line, reason, false)),

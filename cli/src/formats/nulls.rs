@@ -2,13 +2,13 @@
 //!
 //! PostgreSQL and sqlite3 write NULL as an empty cell, and empty text as `""`. Spreadsheets write an empty cell
 //! for empty text. A file that has both forms therefore has NULLs. A field of a JSON object can be null, but a
-//! whole value cannot.
+//! whole value and a part of a key cannot.
 
 use super::{ReadSettings, Remarks, rows::Row};
 use crate::cli::Origin;
 
 const LATE_EVIDENCE: &str = "this row has the cell \"\", so the empty cells of earlier rows may be NULL; pass \
-    --from sql to store them as null, or --from csv to store them as empty text";
+    --from sql to read them as null, or --from csv to read them as empty text";
 const UNKNOWN_REMARK: &str = "rows have empty cells, which are read as empty text; if they are NULL, pass --from \
     sql (with --overwrite after an import); otherwise --from csv omits this note";
 const BOTH_FORMS: &str = "this file has both values that are \"\" and values that are an empty cell, which is how a \
@@ -16,7 +16,6 @@ const BOTH_FORMS: &str = "this file has both values that are \"\" and values tha
     values";
 const EMPTY_VALUE_REMARK: &str = "values are empty cells, which are stored as empty values; if they are NULL, \
     --from sql leaves their rows out; otherwise --from csv omits this note";
-const NULL_VALUE_REMARK: &str = "values are NULL, which is stored as an empty value";
 const OMITTED_REMARK: &str = "rows were left out, because their value is NULL";
 
 /// The meaning of an empty cell without quotes.
@@ -33,48 +32,56 @@ enum EmptyCell {
 
 /// Marks the NULL cells of one table.
 pub(super) struct NullMarker {
-    meaning: EmptyCell,
-    /// The positions of the cells that make up a record's value.
-    columns: Vec<usize>,
-    /// True if those cells become a JSON object, which can express null.
-    is_object: bool,
+    /// The positions of the parts of a composite key, and of the cells that become fields of a JSON object.
+    fields: Vec<usize>,
+    field_meaning: EmptyCell,
+    /// The position of the cell that is the whole value, if there is one.
+    value: Option<usize>,
+    value_meaning: EmptyCell,
 }
 
 impl NullMarker {
-    pub(super) fn new(settings: &ReadSettings, (columns, is_object): (Vec<usize>, bool)) -> Self {
+    pub(super) fn new(
+        settings: &ReadSettings,
+        key_parts: Vec<usize>,
+        (columns, is_object): (Vec<usize>, bool),
+    ) -> Self {
         let meaning = match settings.origin {
             Some(Origin::Sql) => EmptyCell::Null,
             // With backslash escapes, NULL is `\N`.
             None if !settings.backslashes => EmptyCell::Unknown,
             _ => EmptyCell::Text,
         };
+        let value = columns.first().copied().filter(|_| !is_object);
+        let mut fields = key_parts;
+        if is_object {
+            fields.extend(columns);
+        }
         Self {
-            meaning,
-            columns,
-            is_object,
+            fields,
+            field_meaning: meaning,
+            value,
+            value_meaning: meaning,
         }
     }
 
     /// Marks the NULL cells of `row`. Returns false if the row is to be left out. Fails if only `--from` can
     /// decide what to store.
     pub(super) fn mark(&mut self, row: &mut Row, remarks: &Remarks) -> Result<bool, &'static str> {
-        if self.is_object {
-            return self.mark_fields(row, remarks).map(|()| true);
-        }
-        let value = self.columns.first().and_then(|column| row.cells.get(*column));
+        self.mark_fields(row, remarks)?;
+        let value = self.value.and_then(|column| row.cells.get(column));
         let Some(value) = value.filter(|value| value.text.is_empty()) else {
             return Ok(true);
         };
-        match (self.meaning, value.quoted) {
-            (EmptyCell::Null, false) => {
-                remarks.add(OMITTED_REMARK);
-                return Ok(false);
-            }
-            _ if value.is_null => remarks.add(NULL_VALUE_REMARK),
+        if value.is_null || self.value_meaning == EmptyCell::Null && !value.quoted {
+            remarks.add(OMITTED_REMARK);
+            return Ok(false);
+        }
+        match (self.value_meaning, value.quoted) {
             (EmptyCell::AssumedText, true) | (EmptyCell::InferredNull, false) => return Err(BOTH_FORMS),
-            (EmptyCell::Unknown, true) => self.meaning = EmptyCell::InferredNull,
+            (EmptyCell::Unknown, true) => self.value_meaning = EmptyCell::InferredNull,
             (EmptyCell::Unknown | EmptyCell::AssumedText, false) => {
-                self.meaning = EmptyCell::AssumedText;
+                self.value_meaning = EmptyCell::AssumedText;
                 remarks.add(EMPTY_VALUE_REMARK);
             }
             _ => {}
@@ -84,25 +91,25 @@ impl NullMarker {
 
     fn mark_fields(&mut self, row: &mut Row, remarks: &Remarks) -> Result<(), &'static str> {
         if row.cells.iter().any(|cell| cell.quoted && cell.text.is_empty()) {
-            match self.meaning {
-                EmptyCell::Unknown => self.meaning = EmptyCell::InferredNull,
+            match self.field_meaning {
+                EmptyCell::Unknown => self.field_meaning = EmptyCell::InferredNull,
                 EmptyCell::AssumedText => return Err(LATE_EVIDENCE),
                 _ => {}
             }
         }
         let mut has_empty = false;
-        for column in &self.columns {
+        for column in &self.fields {
             if let Some(cell) = row
                 .cells
                 .get_mut(*column)
                 .filter(|cell| !cell.quoted && cell.text.is_empty())
             {
-                cell.is_null |= matches!(self.meaning, EmptyCell::InferredNull | EmptyCell::Null);
+                cell.is_null |= matches!(self.field_meaning, EmptyCell::InferredNull | EmptyCell::Null);
                 has_empty = true;
             }
         }
-        if has_empty && matches!(self.meaning, EmptyCell::Unknown | EmptyCell::AssumedText) {
-            self.meaning = EmptyCell::AssumedText;
+        if has_empty && matches!(self.field_meaning, EmptyCell::Unknown | EmptyCell::AssumedText) {
+            self.field_meaning = EmptyCell::AssumedText;
             remarks.add(UNKNOWN_REMARK);
         }
         Ok(())
@@ -186,6 +193,36 @@ mod tests {
                 remarks,
                 "{text}"
             );
+        }
+    }
+
+    #[test]
+    fn null_part_of_a_composite_key_is_malformed() {
+        let null = "the column \"b\" is null, but a key column must have a value";
+        let (sql, csv) = (Some(Origin::Sql), Some(Origin::Csv));
+        for (rows, origin, expected) in [
+            ("1,,x\n1,\"\",y", sql, [Err(null), Ok("1:")]),
+            ("1,,x\n1,\"\",y", csv, [Ok("1:"), Ok("1:")]),
+            ("1,,x\n1,\"\",y", None, [Ok("1:"), Err(LATE_EVIDENCE)]),
+            ("1,\"\",y\n1,,x", None, [Ok("1:"), Err(null)]),
+            ("1,,x\n2,,y", None, [Ok("1:"), Ok("2:")]),
+        ] {
+            // The column `value` is the whole value, and any other becomes a field.
+            for name in ["value", "field"] {
+                let settings = ReadSettings {
+                    origin,
+                    mapping: Some(ColumnMapping {
+                        keys: vec!["a".to_owned(), "b".to_owned()],
+                        separator: ":".to_owned(),
+                        ..ColumnMapping::default()
+                    }),
+                    ..ReadSettings::new(RecordFormat::Csv)
+                };
+                let keys = read(settings, Cursor::new(format!("a,b,{name}\n{rows}")))
+                    .map(|parsed| parsed.record.map(|record| record.key.escape_ascii().to_string()));
+                let expected = expected.map(|key| key.map(str::to_owned).map_err(str::to_owned));
+                assert_eq!(Vec::from_iter(keys), expected, "{name}: {rows}");
+            }
         }
     }
 

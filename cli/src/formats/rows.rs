@@ -93,6 +93,8 @@ pub(super) enum RowError {
     UnclosedQuote(usize),
     /// Text follows a closing quote. Holds the offsets of the opening quote and of that text.
     TextAfterQuote(usize, usize),
+    /// Dialects read the row differently. Holds the message, and the option that selects the dialect.
+    Ambiguous(String, &'static str),
     /// The row is too long, or the input cannot be read.
     Other(String),
 }
@@ -298,7 +300,7 @@ impl RowError {
         let first = source.line();
         let line_of = |source: &Source<R>, ahead: usize| first + count_lines(source.peeked(ahead));
         match self {
-            Self::Other(reason) => (first, reason, false),
+            Self::Ambiguous(reason, _) | Self::Other(reason) => (first, reason, false),
             Self::UnclosedQuote(quote_at) => {
                 let reason = "a quote is opened and never closed; close it; or, if it belongs to the value, put the value \
                            into quotes and write each quote in it twice";

@@ -525,7 +525,7 @@ fn backslash_escapes_apply_to_quoted_and_unquoted_cells() {
     for line_end in ["\n", "\r\n", "\r"] {
         assert_eq!(
             records(read_as(with_backslash_escapes(), dump.replace('\n', line_end))),
-            [record("a", "one\ntwo\\n"), record("b", "")]
+            [record("a", "one\ntwo\\n")]
         );
     }
     let settings = ReadSettings::new(RecordFormat::Csv);

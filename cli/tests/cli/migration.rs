@@ -270,3 +270,49 @@ async fn oversized_value_is_refused_before_the_first_write_and_by_a_dry_run() {
         "{warned}"
     );
 }
+
+#[tokio::test]
+async fn ambiguous_file_is_refused_even_with_continue_on_error() {
+    let cluster = Cluster::start(1).await;
+    for text in [
+        "id,note\n1,\n2,\"\"\n3,x\n",
+        "id,value\n1,\n2,\"\"\n3,x\n",
+        "id|note\n1|x\n2|\"quoted\"\n3|x\n",
+        "id|note\n1|x\n2|\"open\n3|x\n",
+        "id,note\n1,a\\nb\n2,\"a\\\"b\"\n3,x\n",
+    ] {
+        for option in ["--overwrite", "--continue-on-error", "--dry-run"] {
+            let arguments = ["--format", "csv", "--key-column", "id", option];
+            let output = import_stdin(&cluster, text.as_bytes(), &arguments).await;
+            assert!(
+                output.code == 1
+                    && output.stderr.contains("select the dialect with --from")
+                    && !output.stderr.contains("--continue-on-error"),
+                "{text}: {output}"
+            );
+        }
+    }
+    assert_eq!(cluster.data_requests(), 0);
+}
+
+#[tokio::test]
+async fn continue_on_error_reports_the_unread_rest_of_a_file() {
+    let cluster = Cluster::start(1).await;
+    let arguments = ["--format", "csv", "--continue-on-error", "-o", "json"];
+    let output = import_stdin(&cluster, b"key,value\na,1\nb,\"open\nc,3\n", &arguments).await;
+    assert!(
+        output.code == 1 && output.stderr.contains("beyond line 3") && output.json()["complete"] == false,
+        "{output}"
+    );
+    assert_eq!(value(&cluster, "a").await, "1");
+}
+
+#[tokio::test]
+async fn null_value_of_a_tab_separated_dump_is_left_out() {
+    let cluster = Cluster::start(1).await;
+    let arguments = ["--from", "tsv", "--backslash-escapes"];
+    let output = import_stdin(&cluster, b"key\tvalue\nnull\t\\N\nempty\t\n", &arguments).await;
+    assert!(output.success().stderr.contains("1 rows were left out"));
+    assert_eq!(run(&cluster, &["get", "null"]).await.code, 2);
+    assert_eq!(value(&cluster, "empty").await, "");
+}

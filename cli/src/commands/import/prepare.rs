@@ -51,7 +51,7 @@ pub(super) fn prepare(import: &Import, output: Output) -> Result<(Option<Prepare
     for (message, count) in inputs.remarks.all() {
         output.note(&format!("{count} {message}"));
     }
-    let is_refused = tally.malformed > 0 && !import.continue_on_error;
+    let is_refused = tally.is_refused(import);
     Ok((prepared.filter(|_| !is_refused), tally))
 }
 
@@ -89,11 +89,20 @@ fn read(
             let record = match parsed.record {
                 Ok(record) => record,
                 Err(reason) => {
+                    tally.is_input_incomplete |= parsed.is_fatal;
+                    tally.required_option = parsed.required_option;
                     tally.add_malformed(import, position, &reason, &progress);
-                    if import.continue_on_error {
-                        continue;
+                    if tally.is_refused(import) {
+                        return Ok(None);
                     }
-                    return Ok(None);
+                    if parsed.is_fatal {
+                        let warning = format!(
+                            "warning: cannot read {name} beyond line {line}, so any later records are neither \
+                             imported nor counted"
+                        );
+                        progress.suspend(|output| output.note(&warning));
+                    }
+                    continue;
                 }
             };
             tally.input_records += 1;

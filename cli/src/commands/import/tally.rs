@@ -24,6 +24,10 @@ pub(super) struct Tally {
     pub(super) input_records: u64,
     pub(super) input_keys: u64,
     pub(super) malformed: u64,
+    /// True if an error has prevented reading a file to its end.
+    pub(super) is_input_incomplete: bool,
+    /// The option that must select the dialect of an ambiguous file.
+    pub(super) required_option: Option<&'static str>,
     expired: u64,
     /// The latest expiry time among the expired records. It is shown so that the user can spot a wrong time
     /// unit.
@@ -74,6 +78,12 @@ impl Tally {
         self.malformed += 1;
     }
 
+    /// Returns true if nothing may be written. `--continue-on-error` skips malformed lines, but cannot select a
+    /// dialect.
+    pub(super) fn is_refused(&self, import: &Import) -> bool {
+        self.required_option.is_some() || self.malformed > 0 && !import.continue_on_error
+    }
+
     /// Counts a key of the input.
     pub(super) fn add_key(&mut self, counts: &RecordCounts) {
         self.input_keys += 1;
@@ -108,7 +118,7 @@ impl Tally {
     }
 
     fn print_error(&self, import: &Import, position: LinePosition, failure: &Failure, progress: &Progress) {
-        if self.failed + self.malformed < ERRORS_PRINTED_MAX {
+        if self.failed + self.malformed < ERRORS_PRINTED_MAX || self.required_option.is_some() {
             let file = file_name(import, position);
             progress.suspend(|output| output.failure_in_line(file.as_deref(), position.line, failure));
         }
@@ -141,8 +151,16 @@ impl Tally {
     }
 
     fn refusal(&self) -> Failure {
-        Failure::new(REFUSED, format!("{} lines are malformed", self.malformed))
-            .hint("nothing was written; correct the input, or pass --continue-on-error to skip such lines")
+        if let Some(option) = self.required_option {
+            return Failure::new(REFUSED, "the dialect of the input is ambiguous")
+                .hint(format!("nothing was written; select the dialect with {option}"));
+        }
+        let failure = Failure::new(REFUSED, format!("{} lines are malformed", self.malformed));
+        failure.hint(if self.is_input_incomplete {
+            "nothing was written; correct the input, which cannot be read beyond the error"
+        } else {
+            "nothing was written; correct the input, or pass --continue-on-error to skip such lines"
+        })
     }
 
     /// Prints the summary of `--dry-run`. Fails if a line is malformed.
@@ -177,14 +195,14 @@ impl Tally {
             "stored": self.stored, "keys": self.stored_keys, "existing": self.existing_keys,
             "deleted": self.deleted, "not_deleted": self.not_deleted, "expired": self.expired,
             "failed": self.failed, "malformed": self.malformed,
-            "complete": has_tried_all && self.fatal.is_none(), "files": self.files,
+            "complete": has_tried_all && !self.is_input_incomplete && self.fatal.is_none(), "files": self.files,
             "seconds": (seconds * 1000.0).round() / 1000.0, "per_second": per_second,
         });
         output.print(&json, |_| {
             let (stored, keys, rest) = (self.stored, self.stored_keys, self.describe_rest());
             format!("stored {stored} records of {keys} keys in {seconds:.1} s ({per_second} a second){rest}")
         })?;
-        if self.malformed > 0 && !import.continue_on_error {
+        if self.is_refused(import) {
             return Err(self.refusal());
         }
         if let Some(failure) = self.fatal {
