@@ -21,7 +21,8 @@ use tonic::{
 };
 
 pub(crate) use self::target::{
-    AddressSource, Port, Selection, check_addresses, cluster_id, describe_cluster, explain_wrong_port,
+    AddressSource, Port, Selection, check_addresses, cluster_id, cluster_id_at, describe_cluster,
+    explain_wrong_port,
 };
 use crate::{
     cli::{BenchLite, Global, ReadCoordination, Route},

@@ -74,7 +74,7 @@ pub(crate) async fn backup(global: &Global, backup: &Backup, output: Output) -> 
         BackupAction::Verify(options) => verify(global, options, output).await,
         BackupAction::Restore(options) => restore::restore(global, options, output).await,
         BackupAction::CancelRestore(options) => restore::cancel(global, options, output).await,
-        BackupAction::Delete(options) => delete(options, output).await,
+        BackupAction::Delete(options) => delete(global, options, output).await,
     }
 }
 
@@ -370,6 +370,15 @@ fn format_time(ms: u64) -> String {
     at.map_or_else(String::new, |at| at.strftime("%Y-%m-%dT%H:%M:%SZ").to_string())
 }
 
+/// Names the cluster that a backup belongs to, and the backup's start time.
+fn describe_source(backup: &Contents) -> String {
+    format!(
+        "cluster {}, begun {}",
+        backup.cluster,
+        format_time(backup.began_ms)
+    )
+}
+
 /// Describes the effect of the members that did not respond, as a phrase such as "lacks writes that …". Returns
 /// `None` if all members responded.
 fn describe_missing(backup: &Contents) -> Option<String> {
@@ -443,7 +452,7 @@ async fn verify(global: &Global, options: &BackupVerify, output: Output) -> Resu
 }
 
 /// Warns if the command line names a cluster, and `backup` is not known to be that cluster's. A backup must stay
-/// verifiable while its cluster is down.
+/// verifiable and deletable while its cluster is down.
 async fn warn_unless_own_backup(global: &Global, backup: &Contents, output: Output) {
     let sources = [&global.endpoint_selection, &global.admin_selection].map(|selection| selection.source);
     if !sources.contains(&AddressSource::CommandLine) {
@@ -485,7 +494,7 @@ async fn find_damage(source: &OpenBackup, output: Output) -> Result<Vec<Damage>,
     Ok(damages)
 }
 
-async fn delete(options: &BackupDelete, output: Output) -> Result<ExitCode, Failure> {
+async fn delete(global: &Global, options: &BackupDelete, output: Output) -> Result<ExitCode, Failure> {
     let (destination, selector) = parse_address(&options.backup)?;
     let attempted = format!("cannot delete the backup {}", options.backup);
     let Selector::Number(number, id) = selector else {
@@ -508,6 +517,17 @@ async fn delete(options: &BackupDelete, output: Output) -> Result<ExitCode, Fail
         ));
     }
     let name = name.map_err(|error| to_failure(&error))?;
+    // A damaged backup must remain deletable.
+    let backup = repository.load(&name).await;
+    let source = match &backup {
+        Ok(backup) => describe_source(backup),
+        Err(error) => format!("an unknown cluster ({error})"),
+    };
+    output.note(&format!("backup {} is from {source}", name.number));
+    let backup = backup.ok();
+    if let Some(backup) = &backup {
+        Box::pin(warn_unless_own_backup(global, backup, output)).await;
+    }
     if !options.yes {
         output.note(&format!(
             "backup {} in {destination} would be deleted",
@@ -527,6 +547,8 @@ async fn delete(options: &BackupDelete, output: Output) -> Result<ExitCode, Fail
         .map_err(|error| to_failure(&error))?;
     let json = json!({
         "number": name.number, "id": name.id, "bytes": deleted.bytes,
+        "cluster_id": backup.as_ref().map(|backup| &backup.cluster),
+        "began_ms": backup.as_ref().map(|backup| backup.began_ms),
         "files_in_use": deleted.files_in_use, "files_stay": deleted.files_in_use,
     });
     output.print(&json, |_| {

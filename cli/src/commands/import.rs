@@ -15,7 +15,7 @@ mod input;
 
 mod keep;
 
-mod pace;
+pub(super) mod pace;
 
 mod policy;
 

@@ -129,7 +129,7 @@ fn interrupted(attempted: &str) -> impl Future<Output = Failure> {
 }
 
 /// Returns the port through which a command writes, and whether it is destructive: whether it deletes or replaces
-/// data in bulk, or changes the cluster permanently.
+/// data in bulk, changes a bucket's settings, or changes the cluster permanently.
 fn write_port(command: &Commands) -> Option<(Port, bool)> {
     Some(match command {
         Commands::Set(_)
@@ -143,10 +143,8 @@ fn write_port(command: &Commands) -> Option<(Port, bool)> {
         Commands::Delete(delete) => (Port::Client, delete.key.is_none()),
         Commands::Import(import) if !import.dry_run => (Port::Client, import.overwrite || import.merge),
         Commands::Bucket(bucket) => match bucket.action {
-            BucketAction::Ensure(_) => (Port::Client, false),
-            BucketAction::Drop(_) => (Port::Client, true),
-            BucketAction::Set(_) => (Port::Admin, false),
-            BucketAction::DeletePolicy(_) => (Port::Admin, true),
+            BucketAction::Ensure(_) | BucketAction::Drop(_) => (Port::Client, true),
+            BucketAction::Set(_) | BucketAction::DeletePolicy(_) => (Port::Admin, true),
             BucketAction::List { .. } => return None,
         },
         Commands::Backup(backup) => match &backup.action {

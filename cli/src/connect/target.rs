@@ -377,23 +377,31 @@ pub(crate) async fn explain_wrong_port(global: &Global, failure: Failure) -> Fai
 /// Returns the ID of the selected cluster, or `None` if neither port reveals it.
 pub(crate) async fn cluster_id(global: &Global) -> Option<String> {
     for port in [Port::Admin, Port::Client] {
-        if let Ok(addresses) = addresses(global, port).await
-            && let Ok(responder) = identify_any(global, port, &addresses).await
-        {
-            return Some(responder.cluster_id);
+        if let Some(id) = cluster_id_at(global, port).await {
+            return Some(id);
         }
     }
     None
+}
+
+/// Returns the ID of the selected cluster, or `None` if `port` does not reveal it.
+pub(crate) async fn cluster_id_at(global: &Global, port: Port) -> Option<String> {
+    let addresses = addresses(global, port).await.ok()?;
+    Some(identify_any(global, port, &addresses).await.ok()?.cluster_id)
 }
 
 /// Names the cluster that a command reaches through `port`. Omits the cluster ID unless a node reports it
 /// promptly. Returns `None` if no cluster can be selected, which fails the command once it needs the port.
 ///
 /// # Errors
-/// If the addresses belong to different clusters.
+/// If the addresses belong to different clusters, including those of the other port if it has the same source.
 pub(crate) async fn describe_cluster(global: &Global, port: Port) -> Result<Option<String>, Failure> {
     if let Some(kubernetes) = on_kubernetes(global).await? {
         return Ok(Some(format!("cluster {}", kubernetes.name)));
+    }
+    // `addresses` makes this check only for the admin port.
+    if port == Port::Client && selecting_port(global).is_none() {
+        check_pair(global).await?;
     }
     let Ok(addresses) = addresses(global, port).await else {
         return Ok(None);

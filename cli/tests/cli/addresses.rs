@@ -143,3 +143,39 @@ async fn set_and_delete_need_no_context_and_put_warns_about_siblings() {
         );
     }
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn bulk_change_refuses_variables_that_name_two_clusters() {
+    let (first, second) = tokio::join!(ring(1, 1, 1, 8), ring(1, 1, 1, 8));
+    let dir = tempfile::tempdir().unwrap();
+    let path = dir.path().display();
+    for line in ["set k old", &format!("backup create {path}"), "set k new"] {
+        run(&first, line).await.success();
+    }
+    for line in [
+        "import - --format csv --overwrite",
+        "import - --format csv --merge",
+        &format!("backup restore {path}/1 --only default --replace"),
+        "delete --prefix k --yes",
+        "delete --all --yes",
+        "bucket drop default --yes",
+    ] {
+        let mut mixed = command(&first.endpoints());
+        mixed.env("DYNAMO_ADMIN", second.nodes()[0].addresses().admin.to_string());
+        let refused = run_with(mixed, &line.split(' ').collect::<Vec<_>>(), b"key,value\nk,v\n").await;
+        assert!(
+            refused.code == 1 && refused.stderr.contains("cannot select a cluster"),
+            "{line}: {refused}"
+        );
+    }
+    assert_eq!(values(&client(&first).await, "k").await, ["new"]);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn change_of_bucket_settings_names_its_cluster() {
+    let ring = ring(1, 1, 1, 8).await;
+    for line in ["bucket set a --ttl 1h", "bucket ensure b --conflict lww"] {
+        let output = run(&ring, line).await.success();
+        assert!(output.stderr.contains("using cluster"), "{output}");
+    }
+}

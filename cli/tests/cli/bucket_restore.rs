@@ -1,12 +1,14 @@
 //! Expiry, limits and resumption in `backup restore --only`, against a real node.
 
+use std::time::{Duration, Instant};
+
 use dynamo_client::{Context, WriteOptions};
 use dynamo_test_cluster::ProcessCluster;
 use serde_json::{Value, json};
 use tempfile::TempDir;
 
 use crate::{
-    rings::{client, ctl, put, ring, ring_command, values},
+    rings::{client, ctl, put, ring, ring_command, ring_with, values},
     runner::{RunOutput, run_with},
 };
 
@@ -220,4 +222,24 @@ async fn new_bucket_gets_its_limits_after_its_keys_even_in_a_second_run() {
         .await;
     fixture.run(restore).await;
     assert_eq!(limits().await, [7000, 2]);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn restore_stays_within_the_cap_on_background_work() {
+    let config = tempfile::NamedTempFile::new().unwrap();
+    std::fs::write(&config, "background: {bytesPerSMax: 65536}").unwrap();
+    let option = format!("--config={}", config.path().display());
+    let (mut fixture, capped) = tokio::join!(
+        Fixture::start(),
+        ring_with(1, 1, 1, 8, |settings| settings.options.push(option))
+    );
+    let records = (0..100).map(|key| json!({ "key": key.to_string(), "value": "v".repeat(4096) }));
+    fixture.import("big", &records.collect::<Vec<_>>()).await;
+    fixture.run("backup create DIR").await;
+    fixture.ring = capped;
+    let started_at = Instant::now();
+    fixture.run("backup restore DIR/1 --only big").await;
+    // 400 KiB take 6.25 s, less the time of the last batch.
+    assert!(started_at.elapsed() > Duration::from_millis(5500));
+    assert_eq!(fixture.export("big").await.len(), 100);
 }

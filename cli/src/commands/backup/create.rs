@@ -95,7 +95,7 @@ pub(super) async fn create(
             if let Some(withheld) = &prune.withheld {
                 output.note(&format!("warning: {withheld}"));
             }
-            prune.run(&repository).await
+            prune.run(&repository, output).await
         };
         let freed = tokio::select! {
             freed = free_space => freed,
@@ -122,7 +122,7 @@ pub(super) async fn create(
         let prune_failed = |error: Error| to_failure(attempted, &error);
         let pruning = async {
             let prune = Prune::plan(&repository, options, &cluster_id, Some(&name)).await?;
-            let deleted = prune.run(&repository).await;
+            let deleted = prune.run(&repository, output).await;
             Ok::<_, Error>((prune, deleted))
         };
         let (prune, deleted) = tokio::select! {

@@ -8,13 +8,13 @@ use dynamo_backup::{
     repository::Selector,
 };
 
-use super::{display_name, format_time, to_failure};
+use super::{OpenBackup, describe_source, display_name, to_failure};
 use crate::{cli::Global, connect, failure::Failure, output::Output};
 
 /// Maximum number of backups of each cluster that an error lists.
 const LISTED_PER_CLUSTER_MAX: usize = 3;
 
-/// Loads the selected backup. `address` is used only in error messages.
+/// Loads the selected backup, and prints its cluster and time. `address` is used only in error messages.
 pub(super) async fn find(
     global: &Global,
     repository: &Repository,
@@ -31,7 +31,12 @@ pub(super) async fn find(
         _ => to_failure(&attempted, &error),
     };
     if let Selector::Number(number, id) = selector {
-        return repository.find(*number, id.as_deref()).await.map_err(to_failure);
+        let (name, backup) = repository
+            .find(*number, id.as_deref())
+            .await
+            .map_err(to_failure)?;
+        output.note(&format!("backup {number} is from {}", describe_source(&backup)));
+        return Ok((name, backup));
     }
     let all = repository.load_all().await.map_err(to_failure)?;
     let mut target = None;
@@ -40,10 +45,8 @@ pub(super) async fn find(
     }
     match latest::resolve(&all, target.as_deref()) {
         Ok((name, backup)) => {
-            let (number, started_at, cluster) = (name.number, format_time(backup.began_ms), &backup.cluster);
-            output.note(&format!(
-                "the latest is backup {number} of cluster {cluster}, begun {started_at}"
-            ));
+            let (number, source) = (name.number, describe_source(backup));
+            output.note(&format!("the latest is backup {number} of {source}"));
             Ok((name.clone(), backup.clone()))
         }
         Err(ambiguity @ Ambiguity::NoBackups) => Err(Failure::new(attempted, ambiguity.to_string())),
@@ -55,6 +58,25 @@ pub(super) async fn find(
             )
             .hint(hint))
         }
+    }
+}
+
+/// Warns if `source` is another cluster's backup, although the cluster with the ID `target` has a backup of its own
+/// in the same destination.
+pub(super) async fn warn_if_own_backup_exists(source: &OpenBackup, target: &str, output: Output) {
+    if source.backup.cluster == target {
+        return;
+    }
+    let all = Box::pin(source.repository.load_all()).await.unwrap_or_default();
+    let is_own = |(_, backup): &&Loaded| backup.as_ref().is_ok_and(|backup| backup.cluster == target);
+    if let Some((newest, _)) = all.iter().rfind(is_own) {
+        output.note(&format!(
+            "warning: restoring another cluster's data: backup {} is from cluster {}, but the target is cluster \
+             {target}, whose own newest backup is {}",
+            source.name.number,
+            source.backup.cluster,
+            display_name(newest, &all)
+        ));
     }
 }
 
@@ -70,10 +92,9 @@ fn list_newest(candidates: &[&Loaded], all: &[Loaded]) -> String {
                     continue;
                 }
                 listed.push(backup);
-                let (cluster, started_at, records) =
-                    (&backup.cluster, format_time(backup.began_ms), backup.records());
+                let (source, records) = (describe_source(backup), backup.records());
                 let incomplete = if backup.is_complete() { "" } else { ", incomplete" };
-                format!("cluster {cluster}, begun {started_at}, {records} records{incomplete}")
+                format!("{source}, {records} records{incomplete}")
             }
             Err(error) => error.to_string(),
         };

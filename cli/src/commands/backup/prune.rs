@@ -5,8 +5,8 @@ use dynamo_backup::{
     retention::{Downgrade, Retention},
 };
 
-use super::{describe_freed, display_name};
-use crate::{cli::backup::BackupCreate, values};
+use super::{describe_freed, display_name, format_time};
+use crate::{cli::backup::BackupCreate, output::Output, values};
 
 /// Maximum number of withheld backups that a message lists for each reason. The message must fit into a pod's
 /// termination message.
@@ -18,6 +18,8 @@ pub(super) struct Prune {
     names: Vec<BackupName>,
     /// The display name of each backup in `names`.
     labels: Vec<String>,
+    /// The cluster and the start times of the backups in `names`, unless there are none.
+    source: Option<String>,
     /// The reason and the remedy, if backups beyond `--keep` remain.
     pub(super) withheld: Option<String>,
 }
@@ -68,7 +70,19 @@ impl Prune {
                 repository.destination.display_address()
             )
         });
+        let pruned = all.iter().filter(|(name, _)| plan.pruned.contains(name));
+        let times: Vec<u64> = pruned
+            .filter_map(|(_, backup)| Some(backup.as_ref().ok()?.began_ms))
+            .collect();
+        let source = times.iter().min().zip(times.iter().max()).map(|(first, last)| {
+            let (first, last) = (format_time(*first), format_time(*last));
+            match times.len() {
+                1 => format!("1 backup of cluster {cluster}, begun {first}"),
+                count => format!("{count} backups of cluster {cluster}, begun from {first} to {last}"),
+            }
+        });
         Ok(Self {
+            source,
             labels: plan.pruned.iter().map(|name| display_name(name, &all)).collect(),
             names: plan.pruned,
             withheld,
@@ -76,7 +90,10 @@ impl Prune {
     }
 
     /// Deletes the backups and all unreferenced files. Returns a summary, or `None` if nothing was deleted.
-    pub(super) async fn run(&self, repository: &Repository) -> Result<Option<String>, Error> {
+    pub(super) async fn run(&self, repository: &Repository, output: Output) -> Result<Option<String>, Error> {
+        if let Some(source) = &self.source {
+            output.note(&format!("pruning {source}"));
+        }
         let deleted = repository.delete(&self.names).await?;
         if self.names.is_empty() {
             let size = values::size(deleted.bytes);

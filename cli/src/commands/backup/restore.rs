@@ -14,7 +14,7 @@ use serde_json::{Value, json};
 use self::{in_place::Keys, source::BackupSource};
 use super::{
     OpenBackup, can_prompt, cluster::Cluster, confirm, decrypt::load_identities, describe_missing,
-    format_damage, interrupted, parse_address, protection, restore_bucket, to_failure,
+    format_damage, interrupted, latest, parse_address, protection, restore_bucket, to_failure,
 };
 use crate::{
     cli::{
@@ -41,6 +41,7 @@ pub(super) async fn restore(
     output: Output,
 ) -> Result<ExitCode, Failure> {
     let identities = load_identities(&options.decryption, ATTEMPTED)?;
+    warn_about_bucket_option(global, options, output);
     if let Some(bucket) = &options.only {
         let source = OpenBackup::open(global, &options.backup, options.credentials, output).await?;
         let source = source.unseal(identities, ATTEMPTED, output).await?;
@@ -72,6 +73,8 @@ pub(super) async fn restore(
     let (backup, is_latest) = source::open(global, restorer.unfinished().await, options, output).await?;
     let backup = backup.unseal(identities, ATTEMPTED, output).await?;
     note_missing_members(&backup, output);
+    let target_id = values::show_cluster_id(&restorer.layout.cluster_id);
+    latest::warn_if_own_backup_exists(&backup, &target_id, output).await;
     let source = BackupSource::new(global, &backup, restorer.layout.factor, output);
     let goal = RestoreGoal::Restore {
         backup: source.summary(is_latest),
@@ -84,6 +87,23 @@ pub(super) async fn restore(
     drop(source);
     backup.close().await;
     restored
+}
+
+/// Warns if `--bucket` suggests another scope than the restore has. It is no error, because scripts pass global
+/// options to every command.
+fn warn_about_bucket_option(global: &Global, options: &BackupRestore, output: Output) {
+    if !global.is_bucket_on_command_line {
+        return;
+    }
+    let bucket = &global.bucket;
+    let effect = match options.into.as_ref().or(options.only.as_ref()) {
+        None => format!("all buckets are restored; to restore one, pass --only {bucket}"),
+        Some(into) if into != bucket => {
+            format!("the keys are written to bucket {into:?}; --into selects another")
+        }
+        Some(_) => return,
+    };
+    output.note(&format!("warning: a restore ignores --bucket, so {effect}"));
 }
 
 fn note_missing_members(source: &OpenBackup, output: Output) {

@@ -21,9 +21,9 @@ use dynamo_core::{
 use futures::{TryStreamExt as _, stream};
 use serde_json::json;
 
-use self::{missing::NoMatchHints, target::Target};
+use self::{byte_cap::ByteCap, missing::NoMatchHints, target::Target};
 use super::{
-    OpenBackup, SLICE_CONCURRENCY, cluster::Cluster, progress::SliceProgress, protection, to_failure,
+    OpenBackup, SLICE_CONCURRENCY, cluster::Cluster, latest, progress::SliceProgress, protection, to_failure,
 };
 use crate::{
     cli::{Global, Route, backup::BackupRestore},
@@ -36,12 +36,14 @@ use crate::{
         region::unreplicated,
         throttle::Throttle,
     },
-    connect,
+    connect::{self, Port},
     failure::Failure,
     formats::{Content, Plain, typed::from_view},
     output::Output,
     values,
 };
+
+mod byte_cap;
 
 mod missing;
 
@@ -191,6 +193,13 @@ pub(super) async fn restore_bucket(
     missing.check(&source.backup)?;
     // Without admin access, the target cannot be identified, and is most likely the cluster that was backed up.
     let (number, cluster) = (source.name.number, Cluster::discover(global).await.ok());
+    let target_id = match &cluster {
+        Some(cluster) => Some(values::show_cluster_id(&cluster.layout().cluster_id)),
+        None => Box::pin(connect::cluster_id_at(global, Port::Client)).await,
+    };
+    if let Some(target_id) = target_id {
+        latest::warn_if_own_backup_exists(source, &target_id, output).await;
+    }
     if let Some(cluster) = &cluster {
         protection::confirm_open_cluster(&source.backup, cluster.has_tls, output).await?;
     }
@@ -230,6 +239,7 @@ pub(super) async fn restore_bucket(
             Throttle::new(CONCURRENCY, options.give_up_after),
             &on_retry,
         ),
+        byte_cap: Box::pin(ByteCap::fetch(global, cluster.as_ref(), output)).await,
         bucket,
         prefix: prefix.as_bytes(),
         missing: &missing,
@@ -300,6 +310,7 @@ async fn raise_tokens(cluster: &Cluster<'_>, source: &OpenBackup, output: Output
 
 struct BucketRestorer<'a> {
     loader: Loader<'a>,
+    byte_cap: ByteCap,
     bucket: &'a str,
     prefix: &'a [u8],
     missing: &'a NoMatchHints<'a>,
@@ -354,7 +365,7 @@ impl BucketRestorer<'_> {
                 if slice.files.len() > 1 && !seen_keys.insert(record.position.clone()) {
                     continue;
                 }
-                let record_bytes = record.state.len();
+                let record_bytes = record.position.len() + record.state.len();
                 let Some(backed_up) = self.visible_values(&position, record)? else {
                     tally.gone += 1;
                     continue;
@@ -362,12 +373,12 @@ impl BucketRestorer<'_> {
                 bytes += record_bytes;
                 batch.push(backed_up);
                 if batch.len() >= BATCH_KEYS || bytes >= BATCH_BYTES {
-                    self.put(std::mem::take(&mut batch), &mut tally).await?;
+                    self.put(std::mem::take(&mut batch), bytes, &mut tally).await?;
                     bytes = 0;
                 }
             }
         }
-        self.put(batch, &mut tally).await?;
+        self.put(batch, bytes, &mut tally).await?;
         let damages = reader.damages().iter();
         let damages = damages.filter(|damage| slice.can_affect_bucket(&damage.file, self.bucket));
         tally.damage = damages.map(|damage| damage.error.to_string()).collect();
@@ -422,7 +433,8 @@ impl BucketRestorer<'_> {
         }))
     }
 
-    async fn put(&self, batch: Vec<BackedUpKey>, tally: &mut Tally) -> Result<(), Failure> {
+    async fn put(&self, batch: Vec<BackedUpKey>, bytes: usize, tally: &mut Tally) -> Result<(), Failure> {
+        self.byte_cap.acquire(bytes).await;
         let (keys, mixed): (Vec<_>, Vec<_>) =
             batch.into_iter().map(|key| (key.desired, key.is_mixed)).unzip();
         let outcomes = Box::pin(self.loader.store(&keys)).await;

@@ -1,29 +1,29 @@
-//! Limits the rate of an import.
+//! Limits the rate of an import or a bucket restore.
 
 use std::time::Duration;
 
 use tokio::time::Instant;
 
-/// Schedules batches so that they stay below a number of records per second. Time in which the import was
-/// slower is not made up for, so that no burst follows an outage.
+/// Schedules batches so that they stay below a number of units (records or bytes) per second. Time in which the
+/// command was slower is not made up for, so that no burst follows an outage.
 #[derive(Debug)]
-pub(super) struct Pacer {
-    records_per_s: u32,
+pub(in crate::commands) struct Pacer {
+    units_per_s: u32,
     next_at: Instant,
 }
 
 impl Pacer {
-    pub(super) fn new(records_per_s: u32, now: Instant) -> Self {
+    pub(in crate::commands) fn new(units_per_s: u32, now: Instant) -> Self {
         Self {
-            records_per_s,
+            units_per_s,
             next_at: now,
         }
     }
 
-    /// Returns the time at which a batch of `records` may start.
-    pub(super) fn schedule(&mut self, records: usize, now: Instant) -> Instant {
+    /// Returns the time at which a batch of this many `units` may start.
+    pub(in crate::commands) fn schedule(&mut self, units: usize, now: Instant) -> Instant {
         let start_at = self.next_at.max(now);
-        self.next_at = start_at + Duration::from_secs(records as u64) / self.records_per_s;
+        self.next_at = start_at + Duration::from_secs(units as u64) / self.units_per_s;
         start_at
     }
 }

@@ -191,3 +191,54 @@ async fn full_restore_fails_if_all_keys_have_expired_and_reports_a_backup_withou
     }
     run(&second, &dir, "set session new").await.success();
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn restore_delete_and_prune_name_the_backups_cluster() {
+    let (production, staging, new) = tokio::join!(ring(1, 1, 1, 8), ring(1, 1, 1, 8), ring(1, 1, 1, 8));
+    let (dir, mut ids) = (tempfile::tempdir().unwrap(), Vec::new());
+    for ring in [&production, &staging] {
+        run(ring, &dir, "set k v").await.success();
+        let created = run(ring, &dir, "backup create DIR -o json").await.json();
+        ids.push(created["cluster_id"].as_str().unwrap().to_owned());
+    }
+    let source = |number: usize| format!("backup {number} is from cluster {}, begun 20", ids[number - 1]);
+    for (ring, number, options, warning) in [
+        (&production, 1, " --only default -b default", None),
+        (
+            &production,
+            2,
+            " --only default",
+            Some("whose own newest backup is 1"),
+        ),
+        (&production, 1, " --only default -b copy", Some("--into")),
+        (&new, 2, " -b prices", Some("pass --only prices")),
+        (&new, 2, "", None),
+    ] {
+        let line = format!("backup restore DIR/{number}{options}");
+        let stderr = run(ring, &dir, &line).await.success().stderr;
+        assert!(stderr.contains(&source(number)), "{stderr}");
+        assert_eq!(
+            stderr.matches("warning").count(),
+            usize::from(warning.is_some()),
+            "{stderr}"
+        );
+        assert!(stderr.contains(warning.unwrap_or_default()), "{stderr}");
+    }
+
+    let unconfirmed = run(&staging, &dir, "backup delete DIR/1").await;
+    assert!(
+        unconfirmed.code == 1 && unconfirmed.stderr.contains(&source(1)),
+        "{unconfirmed}"
+    );
+    let line = format!("--endpoint {} backup delete DIR/1 --yes", staging.endpoints()[0]);
+    let deleted = run(&staging, &dir, &line).await.success();
+    assert!(
+        deleted.text().starts_with("deleted backup 1, which freed")
+            && deleted.stderr.contains(&source(1))
+            && deleted.stderr.contains(&format!("has the ID {}", ids[1])),
+        "{deleted}"
+    );
+    let pruned = run(&staging, &dir, "backup create DIR --keep 1").await.success();
+    let note = format!("pruning 1 backup of cluster {}, begun 20", ids[1]);
+    assert!(pruned.stderr.contains(&note), "{pruned}");
+}
