@@ -181,7 +181,13 @@ fn longest_absence_ms(coordinator: &Coordinator, rings: &ActiveRings, key: &Data
 fn shortest_dead_absence_ms(coordinator: &Coordinator) -> Option<u64> {
     let (dead, now_ms) = (coordinator.replica.awaited_dead_members(), clock::monotonic_ms());
     coordinator.cluster.peers.with_detector(|detector| {
-        let absences_ms = dead.iter().map(|(member, _)| detector.absent_ms(member, now_ms));
+        // A node that responds under a dead member's ID has replaced that member, or no longer serves clients.
+        let absences_ms = dead
+            .iter()
+            .map(|(member, _)| match detector.absent_ms(member, now_ms) {
+                0 => u64::MAX,
+                absent_ms => absent_ms,
+            });
         absences_ms.min()
     })
 }
