@@ -10,7 +10,7 @@ use std::collections::VecDeque;
 
 use crate::crdt::{OP_IDS_MIN, compacted_ancestors, deleted_attempts};
 use crate::mutant;
-use crate::version::{Dot, KeyState, Receipt, Seen, Sibling, Stamp, WriteId};
+use crate::version::{Content, Dot, KeyState, Receipt, Seen, Sibling, Stamp, WriteId};
 
 /// How long a replica keeps a receipt, unless the receipts exceed their memory budget.
 pub const RETRY_WINDOW_MS: u64 = 60_000;
@@ -439,7 +439,7 @@ fn overwritten_attempts(
     let replaces_nothing_new = superseded(other).descends(&superseded(holder));
     let has_newer = |state: &KeyState, attempt: &Sibling| {
         let mut versions = state.siblings().values();
-        versions.any(|version| version.stamp > attempt.stamp && !is_late(version))
+        versions.any(|version| written_at(version) > written_at(attempt) && !is_late(version))
     };
     let is_outlived = |attempt: &Sibling| {
         mutant!("BusyKeyKeepsLateAttempt", return false);
@@ -450,6 +450,15 @@ fn overwritten_attempts(
     let dropped = late.into_iter();
     let dropped = dropped.filter(|(_, attempt)| replaces_nothing_new || is_outlived(attempt));
     dropped.map(|(dot, _)| *dot).collect()
+}
+
+/// Returns the time of a version's write. A [backdated](crate::replica::plan_lww_delete) tombstone has it as
+/// its expiry.
+fn written_at(version: &Sibling) -> Stamp {
+    let deleted_ms = version
+        .expires_at_ms
+        .filter(|_| version.content == Content::Tombstone);
+    version.stamp.max(Stamp::from_ms(deleted_ms.unwrap_or(0)))
 }
 
 /// Supersedes the [late attempts](late_attempts) in a merged record, those of deleted CRDT updates, and the

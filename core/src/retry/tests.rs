@@ -264,6 +264,15 @@ fn late_attempt_of_a_busy_key_is_dropped_if_a_newer_version_outlives_it() {
     assert!(late(&overwritten, &at(10, &[dot(4)], dot(1), "x")));
     assert!(!late(&overwritten, &at(30, &[dot(4)], dot(1), "x")));
 
+    let backdated = Sibling {
+        stamp: Stamp(0),
+        expires_at_ms: Some(20),
+        op_id: None,
+        content: Content::Tombstone,
+    };
+    let deleted = KeyState::from_write(&[dot(2)].into_iter().collect(), dot(3), backdated);
+    assert!(late(&deleted, &at(10, &[dot(4)], dot(1), "x")));
+
     // The attempt has replaced `dot(4)`, which may be the attempt of `y` that replaced `dot(2)`.
     let mut successor = at(10, &[dot(2), dot(4)], dot(1), "x");
     assert!(!late(&overwritten, &successor));

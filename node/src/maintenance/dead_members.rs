@@ -8,7 +8,7 @@
 //!
 //! The returned member then erases its store. If no member awaits it, it quarantines its store instead.
 
-use std::sync::Arc;
+use std::{sync::Arc, time::Duration};
 
 use dynamo_core::{health::Use, mutant, types::MemberId, version::KeyState};
 use dynamo_proto::{
@@ -54,6 +54,8 @@ async fn hand_off(replica: &LocalReplica) -> anyhow::Result<()> {
         .me()
         .ok_or_else(|| anyhow::anyhow!("the node has no identity"))?
         .member;
+    // A request that was admitted earlier can still store its write.
+    tokio::time::sleep(Duration::from_millis(replica.config.background.recovery_delay_ms)).await;
     while cluster.rings.oldest_operation_ring().is_some() {
         tokio::time::sleep(RETRY_PAUSE).await;
     }

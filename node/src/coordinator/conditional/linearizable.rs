@@ -104,7 +104,7 @@ impl<'a> RunningOperation<'a> {
                 &mut observation,
                 self.deadline,
             );
-            Box::pin(hide).await;
+            Box::pin(hide).await?;
         }
         coordinator
             .cluster

@@ -112,16 +112,8 @@ pub(crate) async fn read_quorum(
         tokio::spawn(read.follow_up());
     }
     if !unconfirmed.is_empty() {
-        let result = &mut outcome.result;
-        Box::pin(late_attempts::hide(
-            coordinator,
-            rings,
-            &query,
-            unconfirmed,
-            result,
-            deadline,
-        ))
-        .await;
+        let hide = late_attempts::hide(coordinator, rings, &query, unconfirmed, &mut outcome, deadline);
+        Box::pin(hide).await?;
     }
     if let GetResult::Found(state) = &outcome.result {
         query.now.check_expiry(Some(state))?;

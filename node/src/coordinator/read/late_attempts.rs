@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use dynamo_core::{
     conditional::Observation,
-    coordinator::GetResult,
+    coordinator::{GetOutcome, GetResult},
     mutant,
     quorum::Quorum,
     retry,
@@ -19,6 +19,7 @@ use crate::{
     cluster::ActiveRings,
     coordinator::{Coordinator, retry::receipt_reads::ReceiptReader, task_set::SmallTaskSet},
     deadline::Deadline,
+    failure::{Failure, Reason},
 };
 
 /// The number of a key's values that one get checks. Late attempts are the writes in flight when a fault
@@ -56,17 +57,22 @@ impl Divergence {
     }
 }
 
-/// Supersedes those of `writes` in `result` that a primary would drop.
+/// Supersedes those of `writes` in `outcome` that a primary would drop.
+///
+/// # Errors
+/// If the primaries that have answered the get do not answer the search too.
 pub(super) async fn hide(
     coordinator: &Coordinator,
     rings: &Arc<ActiveRings>,
     query: &Query,
     writes: Vec<WriteId>,
-    result: &mut GetResult,
+    outcome: &mut GetOutcome,
     deadline: Deadline,
-) {
+) -> Result<(), Failure> {
+    let primaries = outcome.acks.saturating_sub(outcome.fallbacks_counted);
+    let result = &mut outcome.result;
     let GetResult::Found(state) = result else {
-        return;
+        return Ok(());
     };
     let search = LateSearch {
         coordinator,
@@ -74,8 +80,9 @@ pub(super) async fn hide(
         key: &query.key,
         quorum: query.quorum,
         state,
+        is_required: primaries >= query.quorum.not_found_quorum(),
     };
-    let (late, mut merged) = search.run(writes, deadline).await;
+    let (late, mut merged) = search.run(writes, deadline).await?;
     if !late.is_empty() {
         retry::supersede_late_attempts(&mut merged, late);
         *result = if merged.is_deleted(query.now.expired_until_ms) {
@@ -84,10 +91,14 @@ pub(super) async fn hide(
             GetResult::Found(merged)
         };
     }
+    Ok(())
 }
 
 /// Like [`hide`], for the read of a conditional operation. Merges no further records, because they were read
 /// without its ballot.
+///
+/// # Errors
+/// If too few primaries respond.
 pub(in crate::coordinator) async fn hide_observed(
     coordinator: &Coordinator,
     rings: &Arc<ActiveRings>,
@@ -95,10 +106,10 @@ pub(in crate::coordinator) async fn hide_observed(
     quorum: Quorum,
     observation: &mut Observation,
     deadline: Deadline,
-) {
-    mutant!("ConditionSeesLateAttempt", return);
+) -> Result<(), Failure> {
+    mutant!("ConditionSeesLateAttempt", return Ok(()));
     let Some(state) = &mut observation.record else {
-        return;
+        return Ok(());
     };
     let writes = state.base().siblings().values().filter_map(Sibling::write_id);
     let writes = writes.take(CHECKED_WRITES_MAX).collect();
@@ -108,11 +119,13 @@ pub(in crate::coordinator) async fn hide_observed(
         key,
         quorum,
         state,
+        is_required: true,
     };
-    let (late, _) = search.run(writes, deadline).await;
+    let (late, _) = search.run(writes, deadline).await?;
     if !late.is_empty() {
         retry::supersede_late_attempts(state, late);
     }
+    Ok(())
 }
 
 /// A search of the primaries' receipts for the late attempts in `state`.
@@ -122,19 +135,32 @@ struct LateSearch<'a> {
     key: &'a DataKey,
     quorum: Quorum,
     state: &'a KeyState,
+    /// False for a read with a sloppy or small quorum, which may be stale anyway.
+    is_required: bool,
 }
 
 impl LateSearch<'_> {
     /// Returns the late attempts of `writes`, and the state merged with the primaries' records.
-    async fn run(&self, writes: Vec<WriteId>, deadline: Deadline) -> (Seen, KeyState) {
-        let deadline = Deadline::after(deadline.remaining() / 2);
+    async fn run(&self, writes: Vec<WriteId>, mut deadline: Deadline) -> Result<(Seen, KeyState), Failure> {
+        if !self.is_required {
+            deadline = Deadline::after(deadline.remaining() / 2);
+        }
         let results = join_all(writes.into_iter().map(|id| self.find(id, deadline))).await;
+        mutant!("UncheckedAttemptIsReturned", let results = Vec::from_iter(results.into_iter().flatten().map(Some)));
+        if self.is_required && results.contains(&None) {
+            let message = format!(
+                "too few primaries responded in time to check the siblings of the key with hash {} for repeated \
+                 writes; try again",
+                self.key.hash()
+            );
+            return Err(Failure::new(Reason::QuorumNotMet, message));
+        }
         let (mut late, mut merged) = (Seen::new(), self.state.clone());
         for (dots, records) in results.into_iter().flatten() {
             late.union(&dots);
             merged.merge(&records);
         }
-        (late, merged)
+        Ok((late, merged))
     }
 
     /// Returns the late attempts of the write `id`, and the merge of the primaries' records. Returns `None` unless
@@ -146,6 +172,7 @@ impl LateSearch<'_> {
             key,
             quorum,
             state,
+            is_required,
         } = *self;
         let reader = ReceiptReader::new(coordinator, rings, key, None, Some(id));
         let timeout = coordinator.cluster.peers.call_timeout();
@@ -156,7 +183,7 @@ impl LateSearch<'_> {
             .read_candidates(rings, partition, Some(quorum.n));
         for primary in candidates.ok()?.primaries {
             let reader = Arc::clone(&reader);
-            if primary.reachable {
+            if primary.reachable || is_required {
                 reads.push(Box::pin(
                     async move { reader.read(&primary.member, timeout).await },
                 ));

@@ -172,7 +172,7 @@ impl Observer {
         }
         let oracle = &mut self.world.oracle();
         oracle.stats.listings += 1;
-        if let Some(message) = observers::check_snapshot(oracle, &live, &guaranteed) {
+        if let Some(message) = observers::check_snapshot(oracle, &live, &guaranteed, true) {
             oracle.report_violation("I25", format!("a listing at n{node}: {message}"));
         }
     }
@@ -257,7 +257,7 @@ impl Observer {
                 Event::Ready(_) => {
                     is_ready = true;
                     self.world.oracle().stats.watches += 1;
-                    observers::check_snapshot(&self.world.oracle(), &live, &guaranteed)
+                    observers::check_snapshot(&self.world.oracle(), &live, &guaranteed, false)
                 }
             };
             if let Some(message) = violation

@@ -124,11 +124,14 @@ fn connect(node: NodeIx) -> (mpsc::UnboundedSender<Requests>, Waiters) {
         // Tonic may keep the request stream alive after the call has ended. Forward through a second channel,
         // so that `queued` closes with this task.
         let (outbound_tx, outbound_rx) = mpsc::unbounded_channel();
+        let is_open = &Cell::new(false);
         let send = async move {
             while let Some(message) = request_rx.recv().await {
                 let _ = outbound_tx.send(message);
             }
             drop(outbound_tx);
+            // A client that has given up on a connection attempt does not send its requests later.
+            is_open.get().then_some(())?;
             std::future::pending().await
         };
         let receive = async {
@@ -137,6 +140,7 @@ fn connect(node: NodeIx) -> (mpsc::UnboundedSender<Requests>, Waiters) {
                 .serve(UnboundedReceiverStream::new(outbound_rx))
                 .await;
             let mut responses = call.ok()?.into_inner();
+            is_open.set(true);
             loop {
                 for response in responses.message().await.ok()??.responses {
                     let waiter = task_waiters.borrow_mut().remove(&response.id)?;

@@ -67,8 +67,14 @@ fn is_guaranteed(oracle: &Oracle) -> bool {
 }
 
 /// Checks a complete listing, or a watch at `Ready`: it misses no acknowledged write and shows no deleted
-/// key. Returns a description of the first violation.
-pub fn check_snapshot(oracle: &Oracle, live: &LiveKeys, guaranteed: &GuaranteedWrites) -> Option<String> {
+/// key. Returns a description of the first violation. A watch delivers a write as soon as one replica has it,
+/// so only a listing `hides_late_attempts`.
+pub fn check_snapshot(
+    oracle: &Oracle,
+    live: &LiveKeys,
+    guaranteed: &GuaranteedWrites,
+    hides_late_attempts: bool,
+) -> Option<String> {
     if let Some(key) = live.keys().find(|key| !guaranteed.contains_key(key)) {
         return Some(format!("key {key} is outside the requested range"));
     }
@@ -94,7 +100,9 @@ pub fn check_snapshot(oracle: &Oracle, live: &LiveKeys, guaranteed: &GuaranteedW
         let frontier = ledger.frontier(*key, context);
         let numbers = frontier.iter().map(|dot| ledger.keys[*key].dots[dot]);
         let numbers = numbers.filter(|number| {
-            ledger.write(*number).operation.is_some() || !has_returned(oracle, *key, *number, guaranteed)
+            !hides_late_attempts
+                || ledger.write(*number).operation.is_some()
+                || !has_returned(oracle, *key, *number, guaranteed)
         });
         let mut writes = numbers.map(|number| ledger.write(number));
         (!writes.any(|write| write.value.is_some() || write.operation.is_some()))

@@ -1,7 +1,7 @@
 //! Membership changes, and declaring permanently lost members dead. Only data that no other member has may be
 //! lost. A dead member that comes back hands off its records, unless the administrator has forgotten it.
 
-use std::rc::Rc;
+use std::{collections::BTreeSet, rc::Rc};
 
 use dynamo_core::ring::Ring;
 use dynamo_proto::admin::{CommitRequest, ForgetRequest, RingTarget, TargetMember};
@@ -176,7 +176,15 @@ fn commit_request(oracle: &Oracle, node: NodeIx, target_members: TargetMembers) 
     let region = oracle.knobs.region_of(node);
     let mut target = match target_members {
         TargetMembers::Random(random) => {
-            random_target(oracle, region, transition.base(), &mut Rng::new(random, "target"))
+            let mut rng = Rng::new(random, "target");
+            let mut targets =
+                std::iter::repeat_with(|| random_target(oracle, region, transition.base(), &mut rng));
+            // The fault model has three zones, unless one is being replaced.
+            let needs_all_zones = oracle.knobs.is_within_fault_model && oracle.knobs.dead == 0;
+            targets.find(|target| {
+                let zones: BTreeSet<&str> = target.members.iter().map(|member| &*member.zone).collect();
+                !needs_all_zones || zones.len() == oracle.knobs.zones
+            })?
         }
         TargetMembers::DoubledPartitions => RingTarget {
             members: members_of(transition.base())

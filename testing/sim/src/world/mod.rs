@@ -272,6 +272,8 @@ impl World {
             .as_ref()
             .map(|runtime| runtime.metrics().num_alive_tasks());
         let hints = dynamo_storage::Store::estimate(&self.volume(node).hints).unwrap_or_default();
+        // The kernel queues the connections of a paused process, including those that its peers have closed.
+        let is_accepting = self.has_run_since(node, host::now_ms().saturating_sub(1000));
         let amounts = [
             (
                 "tasks",
@@ -280,7 +282,7 @@ impl World {
             ),
             (
                 "connections",
-                net::connection_count(computer(node)),
+                net::connection_count(computer(node)) * usize::from(is_accepting),
                 peer_count * CONNECTIONS_PER_PEER_MAX,
             ),
             // Allow for overhead: the hint budget is checked against the size of a write's values, without

@@ -4,11 +4,18 @@
 
 use std::time::Duration;
 
-use dynamo_sim::host::{self, net::LinkFault::Cut};
+use dynamo_proto::v1::PutRequest;
+use dynamo_sim::host::{
+    self,
+    net::LinkFault::{Cut, Slow},
+};
 use futures::future::join_all;
 use tokio::time::timeout;
 
-use super::harness::{Cluster, ClusterOptions, World, add_link_fault, computer, id, remove_link_fault};
+use super::harness::{
+    Cluster, ClusterOptions, World, add_link_fault, computer, get, id, put, remove_link_fault, run,
+    with_timeout,
+};
 
 /// The members of the faulty zone, and the others.
 const ZONE: [usize; 2] = [1, 4];
@@ -198,6 +205,38 @@ fn check(fault: Fault, fault_ms: u64, kind: Kind) {
         }
     });
     world.run();
+}
+
+/// Node 1 lacks a sibling, and its get has too little time left for the second round trip.
+#[test]
+fn get_fails_instead_of_returning_an_unchecked_attempt() {
+    let options = ClusterOptions {
+        configure: |config| config.background.exchange_interval_ms = 3_600_000,
+        ..ClusterOptions::new(3)
+    };
+    run(options, 1, async |cluster| {
+        cluster.wait_settled().await;
+        cluster.kv(1).put(put("key", "a", 3)).await.unwrap();
+        cluster.kill(1);
+        let sibling = PutRequest {
+            op_id: vec![1; 16].into(),
+            ..put("key", "b", 2)
+        };
+        cluster.kv(0).put(sibling).await.unwrap();
+        cluster.start(1);
+        cluster.wait_healthy().await;
+        cluster
+            .kv(1)
+            .put(put("other", "opens the connections", 3))
+            .await
+            .unwrap();
+        for node in [0, 2] {
+            add_link_fault(id(1), id(node), Slow(100));
+        }
+        let request = with_timeout(Duration::from_millis(380), get("key"));
+        let status = cluster.kv(1).get(request).await.unwrap_err();
+        assert!(status.message().contains("repeated writes"), "{status}");
+    });
 }
 
 macro_rules! matrix {
