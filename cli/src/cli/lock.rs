@@ -15,8 +15,9 @@ use crate::values;
 ///
 /// If the lock is lost, the command gets SIGTERM, and SIGKILL after a sixth of the TTL, which is before
 /// another holder can start. All processes that the command has started get these signals too. If dynamoctl
-/// is interrupted, the command gets SIGTERM, and keeps the lock until it exits. Its remaining child processes
-/// then keep it for up to one TTL, and are killed.
+/// is interrupted, the command gets SIGTERM, and keeps the lock until it exits. After an interruption or a
+/// failure of the command, its remaining child processes get SIGTERM, keep the lock for up to one TTL, and are
+/// killed. The background processes of a command that succeeds keep running, without the lock.
 ///
 /// The exit code is the command's, or 4 if the lock is still held after --wait, or 1 if the lock was lost.
 #[derive(Debug, Args)]

@@ -92,7 +92,11 @@ async fn supervise(
         tokio::select! {
             status = job.wait() => {
                 if !signal.is_terminated() {
-                    return status;
+                    if status.as_ref().is_ok_and(ExitStatus::success) {
+                        return status;
+                    }
+                    // A terminal signals the command too, which can exit before `signal` is ready.
+                    job.terminate();
                 }
                 // A shell exits at once, while its children still shut down.
                 tokio::select! {

@@ -140,3 +140,44 @@ async fn orphans_of_the_command_do_not_remain_as_zombies() {
     let (child, output) = hold(&ring, "1h", script).await;
     assert_eq!(finish(child, output).await.0, Some(0));
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn command_that_dies_of_a_signal_leaves_no_children_running() {
+    let ring = ring(1, 1, 1, 8).await;
+    let (child, output) = hold(&ring, "1h", "sleep 3600 & echo started; kill -HUP $$").await;
+    assert_eq!(finish(child, output).await.0, Some(129));
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn sigquit_stops_the_command() {
+    let ring = ring(1, 1, 1, 8).await;
+    let (child, output) = hold(&ring, "1h", "sleep 3600 & echo started; kill -QUIT $PPID; wait").await;
+    assert_eq!(finish(child, output).await.0, Some(143));
+}
+
+#[cfg(target_os = "linux")]
+#[tokio::test(flavor = "multi_thread")]
+async fn command_with_piped_input_can_prompt_at_the_terminal() {
+    use tokio::io::AsyncWriteExt as _;
+
+    let ring = ring(1, 1, 1, 8).await;
+    let line = format!(
+        "echo | {} lock job -- sh -c 'read answer </dev/tty; echo got $answer'",
+        env!("CARGO_BIN_EXE_dynamoctl")
+    );
+    let ctl = ring_command(&ring);
+    let variables = ctl.as_std().get_envs();
+    let mut terminal = tokio::process::Command::new("script")
+        .args(["--quiet", "--return", "--command", &line, "/dev/null"])
+        .envs(variables.filter_map(|(name, value)| Some((name, value?))))
+        .stdin(Stdio::piped())
+        .stdout(Stdio::piped())
+        .kill_on_drop(true)
+        .spawn()
+        .unwrap();
+    let mut keyboard = terminal.stdin.take().unwrap();
+    keyboard.write_all(b"yes\n").await.unwrap();
+    let exit = within_deadline("the command reads the answer", terminal.wait_with_output()).await;
+    let screen = String::from_utf8(exit.unwrap().stdout).unwrap();
+    assert!(screen.contains("got yes"), "{screen}");
+}

@@ -2,6 +2,7 @@
 
 use std::{
     collections::{BTreeMap, BTreeSet},
+    fs::File,
     io::{self, IsTerminal as _},
     process::ExitStatus,
     time::Duration,
@@ -24,13 +25,16 @@ type Parents = BTreeMap<u32, u32>;
 /// A command and its descendants. On Linux, this process adopts those whose parent has exited.
 pub(super) struct Job {
     child: Child,
-    /// The command's own process group. There is none at a terminal, which only the foreground group can read.
+    /// The command's own process group. There is none at a terminal, because only the foreground group can
+    /// read from it and receives its Ctrl-Z.
     group: Option<Pid>,
     /// The command and its descendants, as of the last scan.
     processes: BTreeSet<u32>,
     /// The children that this process had before the command, such as a shell's process substitution.
     unrelated: BTreeSet<u32>,
     child_exits: unix::Signal,
+    /// SIGQUIT, whose default action would leave the command running without the lock.
+    quits: unix::Signal,
 }
 
 impl Job {
@@ -38,7 +42,9 @@ impl Job {
         #[cfg(target_os = "linux")]
         rustix::process::set_child_subreaper(Some(rustix::process::getpid()))?;
         let (child_exits, unrelated) = (unix::signal(SignalKind::child())?, children(&parents()));
-        let has_group = !io::stdin().is_terminal();
+        let quits = unix::signal(SignalKind::quit())?;
+        // `/dev/tty` is the controlling terminal, which a pipeline has too.
+        let has_group = !io::stdin().is_terminal() && File::open("/dev/tty").is_err();
         if has_group {
             command.process_group(0);
         }
@@ -49,16 +55,18 @@ impl Job {
             processes: BTreeSet::new(),
             unrelated,
             child_exits,
+            quits,
         })
     }
 
-    /// Waits for the command to exit, and reaps adopted processes until then. Cancel-safe.
+    /// Waits for the command to exit. Until then, reaps adopted processes and handles SIGQUIT. Cancel-safe.
     pub(super) async fn wait(&mut self) -> io::Result<ExitStatus> {
         loop {
             tokio::select! {
                 biased;
                 status = self.child.wait() => return status,
                 Some(()) = self.child_exits.recv(), if cfg!(target_os = "linux") => self.scan(),
+                Some(()) = self.quits.recv() => self.terminate(),
             }
         }
     }
