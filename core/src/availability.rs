@@ -425,7 +425,7 @@ impl<'a> WrittenRings<'a> {
         let primaries = self.first_primaries(self.layouts.base(), n, partition, hash);
         let mut partners = Vec::new();
         if self.layouts.in_transition() {
-            for (slot, paired) in self.layouts.slots(hash, n).iter().enumerate() {
+            for (slot, paired) in self.layouts.write_slots(hash, n).iter().enumerate() {
                 let primary = primaries.get(slot).map(|primary| &primary.member);
                 let others = paired.members.iter().filter(|member| Some(*member) != primary);
                 let known = others.filter_map(|id| self.members.iter().find(|(member, _)| member.id == *id));

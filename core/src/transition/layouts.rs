@@ -4,8 +4,8 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use super::{Slot, Transition, slots};
-use crate::ring::{Placement, Ring};
+use super::{Slot, Transition, slots, slots::slots_by_zone};
+use crate::ring::{Member, Placement, Ring};
 use crate::types::{KeyHash, MemberId, PartitionId};
 use crate::{membership::RingVersion, mutant};
 
@@ -198,13 +198,21 @@ impl Layouts {
     }
 
     /// Returns the first `n` primaries of a key in every ring that receives writes, [paired into
-    /// slots](slots), each of which counts as one replica of a write.
+    /// slots](slots) as for pulls, so that a hint follows its owner's data.
     pub fn slots(&self, hash: KeyHash, n: u32) -> Vec<Slot> {
         let lists: Vec<Vec<MemberId>> = self
             .written()
             .map(|placement| primaries(placement, hash, n).cloned().collect())
             .collect();
         slots(&lists)
+    }
+
+    /// Like [`slots`](Self::slots), but paired by zone. Each slot counts as one replica of a write. Any pairing
+    /// puts W slots on W nodes of every ring, so coordinators need not agree on it.
+    pub fn write_slots(&self, hash: KeyHash, n: u32) -> Vec<Slot> {
+        let written = self.written();
+        let lists = written.map(|placement| primary_members(placement, hash, n).collect());
+        slots_by_zone(&lists.collect::<Vec<_>>())
     }
 
     /// Returns the members that must receive a hint before it may be deleted. If `owner` is still a primary
@@ -284,7 +292,11 @@ impl Layouts {
 
 /// Returns the first `n` primaries of a key, in preference order.
 pub(super) fn primaries(placement: &Placement, hash: KeyHash, n: u32) -> impl Iterator<Item = &MemberId> {
+    primary_members(placement, hash, n).map(|member| &member.id)
+}
+
+fn primary_members(placement: &Placement, hash: KeyHash, n: u32) -> impl Iterator<Item = &Member> {
     let members = placement.ring().members();
     let indexes = placement.primaries_of(hash).iter().take(n as usize);
-    indexes.map(|index| &members[usize::from(*index)].id)
+    indexes.map(|index| &members[usize::from(*index)])
 }

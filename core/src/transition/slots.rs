@@ -1,6 +1,6 @@
 //! Pairs the primaries of several rings into *slots*, each of which counts as one replica of a write.
 
-use crate::types::MemberId;
+use crate::{ring::Member, types::MemberId};
 
 /// One of the N logical replicas of a key. While several rings receive writes, a slot has a node from each
 /// ring, and it acknowledges a write once all of its nodes have the write, directly or as a hint on a
@@ -24,6 +24,29 @@ pub fn slots(lists: &[Vec<MemberId>]) -> Vec<Slot> {
         add(&mut slots, base, list);
     }
     slots
+}
+
+/// Like [`slots`], but first pairs the nodes that are in the same zone. The outage of a zone then costs a write
+/// one slot, even if several of the key's replicas move at once.
+pub(super) fn slots_by_zone(lists: &[Vec<&Member>]) -> Vec<Slot> {
+    let base = lists.first().map_or(&[][..], Vec::as_slice);
+    let has = |list: &[&Member], member: &Member| list.iter().any(|listed| listed.id == member.id);
+    let aligned = |list: &Vec<&Member>| {
+        let (staying, mut new): (Vec<&Member>, Vec<_>) = list.iter().partition(|member| has(base, member));
+        let in_same_zone = |leaver: &&Member| {
+            let index = new.iter().position(|member| member.zone == leaver.zone)?;
+            Some(new.remove(index))
+        };
+        let leavers = base.iter().filter(|member| !has(list, member));
+        let mut successors: Vec<_> = leavers.map(in_same_zone).collect();
+        let mut rest = new.into_iter();
+        for successor in &mut successors {
+            *successor = successor.or_else(|| rest.next());
+        }
+        let members = staying.into_iter().chain(successors.into_iter().flatten());
+        members.chain(rest).map(|member| member.id.clone()).collect()
+    };
+    slots(&lists.iter().map(aligned).collect::<Vec<_>>())
 }
 
 fn add(slots: &mut Vec<Slot>, base: &[MemberId], list: &[MemberId]) {
@@ -62,6 +85,31 @@ mod tests {
         let lists: Vec<_> = lists.iter().map(|names| list(names)).collect();
         let text = |slot: Slot| slot.members.iter().map(MemberId::as_str).collect::<String>();
         slots(&lists).into_iter().map(text).collect()
+    }
+
+    /// The first letter of a name is its zone.
+    fn paired_by_zone(lists: &[&str]) -> Vec<String> {
+        let member = |id: MemberId| Member {
+            zone: crate::types::Zone::new(&id.as_str()[..1]).unwrap(),
+            id,
+            weight: 1,
+        };
+        let members = |names: &&str| list(names).into_iter().map(member).collect();
+        let lists: Vec<Vec<Member>> = lists.iter().map(members).collect();
+        let lists: Vec<Vec<&Member>> = lists.iter().map(|list| list.iter().collect()).collect();
+        let text = |slot: Slot| slot.members.iter().map(MemberId::as_str).collect::<String>();
+        slots_by_zone(&lists).into_iter().map(text).collect()
+    }
+
+    #[test]
+    fn nodes_of_one_zone_share_a_slot() {
+        assert_eq!(paired_by_zone(&["a1 b1 c1"]), ["a1", "b1", "c1"]);
+        assert_eq!(paired_by_zone(&["a1 b1 c1", "c2 b1 a2"]), ["a1a2", "b1", "c1c2"]);
+        assert_eq!(
+            paired_by_zone(&["a1 b1 c1", "b2 d1 c2"]),
+            ["a1d1", "b1b2", "c1c2"]
+        );
+        assert_eq!(paired_by_zone(&["a1", "b1 a2"]), ["a1a2", "b1"]);
     }
 
     #[test]

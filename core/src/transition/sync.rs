@@ -1,8 +1,8 @@
 //! Tracks the partitions that a member must pull for the next ring. Paper: §4.9, §6.2.
 //!
 //! A new replica of a partition pulls it from its *predecessor*, the member that it is [paired](super::slots)
-//! with. This is sufficient, because an acknowledged write is on W slots and the predecessor has all data of
-//! its slot.
+//! with. This is sufficient: a write from before the change is on W old replicas, which have different
+//! successors, and a later write goes to W new replicas directly.
 //!
 //! If an administrator has declared the predecessor dead, now or before the base ring took effect, the new
 //! replica pulls from all remaining replicas. These are the primaries in the base ring and in superseded or

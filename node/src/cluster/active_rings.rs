@@ -282,7 +282,7 @@ impl ActiveRings {
     /// with the index of the replica slot that it shares with one of the base ring's `primaries`. A slot
     /// counts towards a write quorum only if all its members have the write.
     fn partners(&self, hash: KeyHash, primaries: &[&Member]) -> Vec<(usize, &Member)> {
-        let slots = self.layouts.slots(hash, primaries.len() as u32);
+        let slots = self.layouts.write_slots(hash, primaries.len() as u32);
         let find_member = |id: &MemberId| {
             let mut next_rings = self.layouts.proposed();
             mutant!("SupersededRingDropped", {

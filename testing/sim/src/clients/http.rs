@@ -59,7 +59,12 @@ impl HttpRequest {
 fn parse_response(bytes: &[u8]) -> Option<HttpResponse> {
     let mut headers = [httparse::EMPTY_HEADER; 32];
     let mut response = httparse::Response::new(&mut headers);
-    response.parse(bytes).ok().filter(httparse::Status::is_complete)?;
+    let httparse::Status::Complete(head_bytes) = response.parse(bytes).ok()? else {
+        return None;
+    };
+    if response.code? >= 500 {
+        tracing::debug!("HTTP error: {}", String::from_utf8_lossy(&bytes[head_bytes..]));
+    }
     let to_text = |header: &httparse::Header<'_>| {
         (
             header.name.to_lowercase(),
