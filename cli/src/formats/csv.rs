@@ -414,9 +414,9 @@ impl Table {
         }
         // A key of one column is rejected if it is empty, whatever that means.
         let key_parts = match &mapping {
-            Some((mapping, names)) if mapping.keys.len() > 1 => {
-                Vec::from_iter((0..names.len()).filter(|column| mapping.keys.contains(&names[*column])))
-            }
+            Some((mapping, names)) if mapping.keys.len() > 1 => (0..names.len())
+                .filter(|column| mapping.keys.contains(&names[*column]))
+                .collect::<Vec<_>>(),
             _ => Vec::new(),
         };
         let indents = header.cells.iter().map(indent).collect();

@@ -189,7 +189,7 @@ mod tests {
             let records = records.map(|records| records.join(" "));
             assert_eq!(records.as_deref().map_err(String::as_str), expected, "{text}");
             assert_eq!(
-                Vec::from_iter(settings.remarks.all().into_keys()),
+                settings.remarks.all().into_keys().collect::<Vec<_>>(),
                 remarks,
                 "{text}"
             );
@@ -221,7 +221,7 @@ mod tests {
                 let keys = read(settings, Cursor::new(format!("a,b,{name}\n{rows}")))
                     .map(|parsed| parsed.record.map(|record| record.key.escape_ascii().to_string()));
                 let expected = expected.map(|key| key.map(str::to_owned).map_err(str::to_owned));
-                assert_eq!(Vec::from_iter(keys), expected, "{name}: {rows}");
+                assert_eq!(keys.collect::<Vec<_>>(), expected, "{name}: {rows}");
             }
         }
     }

@@ -66,7 +66,7 @@ async fn status_and_web_page_show_running_backups_and_restores() {
     let cap = |settings: &mut Settings| {
         settings
             .options
-            .push(format!("--config={}", config.path().display()))
+            .push(format!("--config={}", config.path().display()));
     };
     let (fast, slow, new) = tokio::join!(
         ring(1, 1, 1, 8),

@@ -146,7 +146,7 @@ impl LateSearch<'_> {
             deadline = Deadline::after(deadline.remaining() / 2);
         }
         let results = join_all(writes.into_iter().map(|id| self.find(id, deadline))).await;
-        mutant!("UncheckedAttemptIsReturned", let results = Vec::from_iter(results.into_iter().flatten().map(Some)));
+        mutant!("UncheckedAttemptIsReturned", let results = results.into_iter().flatten().map(Some).collect());
         if self.is_required && results.contains(&None) {
             let message = format!(
                 "too few primaries responded in time to check the siblings of the key with hash {} for repeated \

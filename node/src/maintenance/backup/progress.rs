@@ -50,8 +50,13 @@ mod tests {
             });
             reports.on_report(ReportProgressRequest { command_id, progress }, now_ms);
         };
-        let percents =
-            |now_ms| Vec::from_iter(reports.current(now_ms).iter().map(|progress| progress.percent));
+        let percents = |now_ms| {
+            reports
+                .current(now_ms)
+                .iter()
+                .map(|progress| progress.percent)
+                .collect::<Vec<_>>()
+        };
         report(1, Some(10), 0);
         report(2, Some(50), 0);
         report(1, Some(20), 1000);

@@ -264,11 +264,11 @@ impl ConditionalClient {
         }
         oracle.stats.conditional_rejected += 1;
         let outcome = &mut oracle.register(key).writes[number as usize].outcome;
-        if *outcome != ConditionalOutcome::Unknown {
+        if *outcome == ConditionalOutcome::Unknown {
+            *outcome = ConditionalOutcome::Rejected;
+        } else {
             let message = format!("key {key}: write {number} was acknowledged, and its retry was rejected");
             oracle.report_violation("I29", message);
-        } else {
-            *outcome = ConditionalOutcome::Rejected;
         }
     }
 

@@ -86,22 +86,24 @@ impl World {
         for (from, to) in &links {
             net::add_link_fault(computer(*from), computer(*to), LinkFault::Cut);
         }
-        dead.iter().for_each(|node| self.mark_dead(*node));
+        for node in &dead {
+            self.mark_dead(*node);
+        }
         self.oracle().stats.dead += dead.len() as u64;
         // The administrator adds no spare node of the same zone, because the change would wait for it.
         let is_spare = |node: &NodeIx| is_cut_off(*node) && !dead.contains(node);
         let spares: Vec<NodeIx> = (0..self.knobs.nodes).filter(is_spare).collect();
-        spares
-            .iter()
-            .for_each(|node| self.oracle().nodes[*node].is_dead = true);
+        for node in &spares {
+            self.oracle().nodes[*node].is_dead = true;
+        }
         let declare = join_all(dead.iter().map(|node| self.declare_dead(*node, random)));
         futures::join!(declare, self.wait_unless_healed(ms));
         for (from, to) in links {
             net::remove_link_fault(computer(from), computer(to), LinkFault::Cut);
         }
-        spares
-            .iter()
-            .for_each(|node| self.oracle().nodes[*node].is_dead = false);
+        for node in &spares {
+            self.oracle().nodes[*node].is_dead = false;
+        }
     }
 
     /// Ends the wait for a dead member on all members. Its handoff may have missed those that were
