@@ -14,14 +14,14 @@ use crate::wire::{DecodeError, Reader, put_bytes, put_varint};
 
 const FORMAT_VERSION: u8 = 1;
 
-/// The previous policies of all buckets, with at most one entry per bucket and (N, W) pair.
+/// The previous policies of all buckets, with at most one entry per bucket and quorum.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct FormerPolicies(Vec<FormerPolicy>);
 
 /// A replaced policy under which writes may have been acknowledged.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct FormerPolicy {
-    /// The replaced bucket policy. Only the bucket name, `n` and `w` are set.
+    /// The replaced bucket policy. Only the bucket name, `n`, `r` and `w` are set.
     pub policy: BucketPolicy,
     /// The time after which no write uses this policy, on this node's monotonic clock. An anti-entropy
     /// exchange between primaries that starts later covers all writes made under the policy.
@@ -33,6 +33,7 @@ impl FormerPolicy {
         let policy = BucketPolicy {
             version: 1,
             n: policy.n,
+            r: policy.r,
             w: policy.w,
             ..BucketPolicy::default_for(&policy.name)
         };
@@ -60,7 +61,7 @@ impl FormerPolicies {
         true
     }
 
-    /// Adds a previous policy, replacing any entry with the same bucket, N and W.
+    /// Adds a previous policy, replacing any entry with the same bucket, N, R and W.
     pub fn insert(&mut self, policy: &BucketPolicy, ended_ms: u64) {
         let former = FormerPolicy::new(policy, ended_ms);
         self.0.retain(|existing| existing.policy != former.policy);
@@ -139,6 +140,19 @@ mod tests {
             ttl_ms: Some(5),
             ..BucketPolicy::default_for(name)
         }
+    }
+
+    #[test]
+    fn former_policy_keeps_the_read_quorum_that_made_its_reads_fresh() {
+        let read_all = BucketPolicy {
+            r: Some(3),
+            ..policy_with("a", None, Some(1))
+        };
+        let mut former = FormerPolicies::default();
+        former.record_replacement(&read_all, &policy_with("a", None, Some(2)), 1);
+        let decoded = FormerPolicies::decode(former.encode(), 1).unwrap();
+        let quorums: Vec<_> = decoded.all().map(|policy| (policy.r, policy.w)).collect();
+        assert_eq!(quorums, [(Some(3), Some(1))]);
     }
 
     #[test]

@@ -28,7 +28,8 @@ use crate::{
     replica::LocalReplica,
 };
 
-/// How long a push of bucket policies retries members that do not respond but are not yet marked unreachable.
+/// How long all pushes of one change retry members that do not respond but are not marked unreachable, such as
+/// one with a hung disk. Shorter than the default timeout of clients.
 const PUSH_TIMEOUT: Duration = Duration::from_secs(3);
 /// Delay between attempts to push the policies to a member.
 const PUSH_RETRY_DELAY: Duration = Duration::from_millis(50);
@@ -49,9 +50,9 @@ pub(crate) async fn set(
     condition: PolicyCondition,
     tenant_prefixes: &[String],
 ) -> Result<(BucketPolicy, BTreeSet<MemberId>), Failure> {
-    let membership = &replica.cluster.membership;
+    let (membership, deadline) = (&replica.cluster.membership, Instant::now() + PUSH_TIMEOUT);
     if condition != PolicyCondition::IfAbsent {
-        prepare(replica, &policy).await;
+        prepare(replica, &policy, deadline).await;
     }
     let store = async || {
         let old_policies = replica.cluster.membership.buckets();
@@ -75,7 +76,7 @@ pub(crate) async fn set(
         stored,
         Err(PolicyError::TooMany | PolicyError::ShareUsedUp { .. })
     ) {
-        unreachable = announce_and_purge(replica).await?;
+        unreachable = announce_and_purge(replica, deadline).await?;
         stored = store().await?;
     }
     let set = stored.map_err(|error| match error {
@@ -85,7 +86,7 @@ pub(crate) async fn set(
         PolicyError::Outdated { .. } => changed_concurrently(&policy.name),
         error => Failure::invalid(error.to_string()),
     })?;
-    let unreachable = announce(replica).await;
+    let unreachable = announce_until(replica, deadline).await;
     let current_limits = membership.limits.get(&set.name).unwrap_or_default();
     if replica.cluster.bucket(&set.name) != set || limits.is_some_and(|limits| limits != current_limits) {
         return Err(changed_concurrently(&set.name));
@@ -95,10 +96,10 @@ pub(crate) async fn set(
 
 /// Makes the reads of all reachable members overlap the writes under `new`, before any member writes under
 /// it.
-async fn prepare(replica: &Arc<LocalReplica>, new: &BucketPolicy) {
+async fn prepare(replica: &Arc<LocalReplica>, new: &BucketPolicy, deadline: Instant) {
     if replica.prepare_policy_change(new).await {
         mutant!("PolicyTakesEffectAtOnce", return);
-        announce(replica).await;
+        announce_until(replica, deadline).await;
     }
 }
 
@@ -113,7 +114,8 @@ pub(crate) async fn delete(
     bucket: &str,
     removes_limits: bool,
 ) -> Result<(bool, BTreeSet<MemberId>), Failure> {
-    prepare(replica, &BucketPolicy::default_for(bucket)).await;
+    let deadline = Instant::now() + PUSH_TIMEOUT;
+    prepare(replica, &BucketPolicy::default_for(bucket), deadline).await;
     let old_policies = replica.cluster.membership.buckets();
     let existed = replica
         .cluster
@@ -126,7 +128,7 @@ pub(crate) async fn delete(
         )
         .await?;
     replica.on_policies_changed(&old_policies).await;
-    let unreachable = announce_and_purge(replica).await?;
+    let unreachable = announce_and_purge(replica, deadline).await?;
     if replica.cluster.membership.has_policy(bucket) {
         return Err(changed_concurrently(bucket));
     }
@@ -135,10 +137,13 @@ pub(crate) async fn delete(
 
 /// Exchanges bucket policies with all members. If all respond, also purges the tombstones of deleted
 /// policies. Returns the unreachable members.
-async fn announce_and_purge(replica: &Arc<LocalReplica>) -> Result<BTreeSet<MemberId>, Failure> {
+async fn announce_and_purge(
+    replica: &Arc<LocalReplica>,
+    deadline: Instant,
+) -> Result<BTreeSet<MemberId>, Failure> {
     let (tombstones, version) = replica.cluster.membership.deleted_buckets();
     let members = replica.cluster.other_members();
-    let unreachable = announce(replica).await;
+    let unreachable = announce_until(replica, deadline).await;
     // A member that was added during the exchange has not taken part in it.
     let all_responded = unreachable.is_empty() && replica.cluster.other_members().is_subset(&members);
     if tombstones > 0 && all_responded && purge_blocker(&replica.cluster.membership, &unreachable).is_none() {
@@ -274,7 +279,11 @@ async fn fetch_until(replica: &Arc<LocalReplica>, is_done: impl Fn() -> bool) {
 /// Pushes the bucket policies and the upgrade state to all other members. Returns the members that refused
 /// the connection or did not respond in time.
 pub(crate) async fn announce(replica: &Arc<LocalReplica>) -> BTreeSet<MemberId> {
-    let deadline = Instant::now() + PUSH_TIMEOUT;
+    announce_until(replica, Instant::now() + PUSH_TIMEOUT).await
+}
+
+/// Like [`announce`]. Makes one attempt even after `deadline`.
+async fn announce_until(replica: &Arc<LocalReplica>, deadline: Instant) -> BTreeSet<MemberId> {
     let mut pending = replica.cluster.other_members();
     loop {
         let pushes = pending.iter().map(|member| push_to(replica, member));

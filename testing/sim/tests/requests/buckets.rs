@@ -377,6 +377,21 @@ fn member_can_be_down_after_w_is_raised_if_the_former_quorums_allowed_that() {
 }
 
 #[test]
+fn policy_change_beside_a_hung_disk_ends_within_the_default_timeout_of_clients() {
+    run(ClusterOptions::new(3), 1, |cluster| async move {
+        cluster.wait_settled().await;
+        set_quorum(&cluster, 3, 3).await;
+        cluster.stall_disk(2, 60_000);
+        for write_quorum in [2, 1, 3] {
+            let began_ms = host::now_ms();
+            set_quorum(&cluster, 3, write_quorum).await;
+            let elapsed_ms = host::now_ms() - began_ms;
+            assert!(elapsed_ms < 4500, "W = {write_quorum} took {elapsed_ms} ms");
+        }
+    });
+}
+
+#[test]
 fn retry_finds_its_receipt_after_n_is_changed() {
     // Node 0 is the key's only replica with N = 1, and misses the first attempt with N = 3.
     for (first, second) in [((0, 1, 1), (2, 3)), ((1, 3, 2), (0, 1))] {
