@@ -6,8 +6,11 @@
 //! and hidden by gets until then. It can stay on an unreachable primary for much longer than a receipt lasts,
 //! so the replicas keep a [`RetriedWrite`] as well.
 
+mod markers;
+
 use std::collections::VecDeque;
 
+pub use self::markers::{cover_marked_writes, mark_writes};
 use crate::crdt::{OP_IDS_MIN, compacted_ancestors, deleted_attempts};
 use crate::mutant;
 use crate::version::{Content, Dot, KeyState, Receipt, Seen, Sibling, Stamp, WriteId};
@@ -162,9 +165,10 @@ impl ReceiptSearch {
     }
 
     /// Returns true if the search must also query the primaries that are considered unreachable. The failure
-    /// detector notices late that a node has returned, and that node may have the only receipt of an increment.
+    /// detector notices late that a node has returned, and that node may have the only receipt of an attempt
+    /// that a read has already returned.
     pub fn includes_unreachable(&self) -> bool {
-        self.may_count_twice && self.attempt.age_ms().is_some()
+        self.attempt.age_ms().is_some() || (!self.may_count_twice && self.attempt.may_be_retry())
     }
 
     /// Records a primary's response. A suspect store's receipt is valid, but its lack of one proves nothing.

@@ -18,7 +18,7 @@ use super::store::{DotMap, DotStore};
 use super::value::{Value, ValueContents};
 use crate::retry::RETRY_WINDOW_MS;
 use crate::types::OpId;
-use crate::version::{Content, Dot, KeyState, Seen};
+use crate::version::{Content, Dot, KeyState, Seen, WriteMarkers};
 use crate::{mutant, splitmix};
 
 const DELETED_TAG: u64 = u64::from_be_bytes(*b"\xff\xff\xff\xffgone");
@@ -80,6 +80,37 @@ pub fn with_deleted_op_ids(tombstone: &Content, record: &KeyState) -> Option<Con
         }
     }
     Some(Content::Value(deletion.encode()))
+}
+
+/// Returns the dots and fingerprints of the updates whose op ids the CRDT values of `record` retain.
+pub(crate) fn recent_updates(record: &KeyState) -> Vec<(Dot, u64)> {
+    let mut updates = Vec::new();
+    for value in live_headers(record) {
+        let op_ids = value.op_ids.iter().filter(|(_, op_id)| tag(op_id) != DELETED_TAG);
+        updates.extend(op_ids.map(|(dot, op_id)| (*dot, fingerprint(op_id))));
+    }
+    updates
+}
+
+/// Returns the attempts of the marked updates that `context` lacks, if covering them removes no other write.
+pub(crate) fn marked_updates(record: &KeyState, context: &Seen, markers: &WriteMarkers) -> Seen {
+    let updates = recent_updates(record).into_iter();
+    let marked = updates.filter(|(dot, write)| markers.contains(*write) && !context.contains(dot));
+    let marked: Vec<Dot> = marked.map(|(dot, _)| dot).collect();
+    let mut unknown = Seen::new();
+    for value in live_headers(record) {
+        unknown.union(&without_folds(&value.seen));
+    }
+    let unknown = unknown
+        .without(context)
+        .without(&marked.iter().copied().collect());
+    let removable = marked.into_iter().filter(|dot| is_before_all(*dot, &unknown));
+    removable.collect()
+}
+
+fn live_headers(record: &KeyState) -> impl Iterator<Item = Value> {
+    let siblings = record.siblings().values();
+    (siblings.filter(|sibling| !sibling.is_tombstone())).filter_map(Value::header_of)
 }
 
 /// Retires the op id of a duplicate attempt, which a later removal may be the only attempt to cover. Removes an

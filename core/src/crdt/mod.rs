@@ -93,8 +93,8 @@ mod write;
 
 pub(crate) use ancestry::compacted_ancestors;
 pub use ancestry::{may_be_typed, unmergeable_value};
-pub(crate) use attempts::deleted_attempts;
 pub use attempts::with_deleted_op_ids;
+pub(crate) use attempts::{deleted_attempts, marked_updates, recent_updates};
 pub(crate) use budget::OP_IDS_MIN;
 pub use budget::{OP_IDS_MAX, is_wide, op_id_capacity};
 pub use compact::{

@@ -111,9 +111,11 @@ fn dead_member_may_hold_an_attempt_although_all_primaries_respond() {
 }
 
 #[test]
-fn only_known_retries_of_increments_query_unreachable_primaries() {
+fn retries_query_unreachable_primaries_but_possible_retries_of_increments_do_not() {
     assert!(search(RETRY, true, &[]).includes_unreachable());
-    assert!(!search(RETRY, false, &[]).includes_unreachable());
+    assert!(search(RETRY, false, &[]).includes_unreachable());
+    assert!(search(Attempt::PossibleRetry, false, &[]).includes_unreachable());
+    assert!(!search(Attempt::First, false, &[]).includes_unreachable());
     assert!(!search(Attempt::PossibleRetry, true, &[]).includes_unreachable());
 }
 

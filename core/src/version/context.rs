@@ -4,7 +4,7 @@
 use bytes::Bytes;
 
 use super::codec::{FRAME_BYTES, open_frame, put_seen, read_seen, seal_frame};
-use super::dot::{Actor, Dot};
+use super::dot::{Actor, COUNTER_MAX, Dot};
 use super::seen::Seen;
 use crate::types::{ClusterId, KeyHash};
 use crate::wire::{DecodeError, Reader};
@@ -25,6 +25,50 @@ const ABSENT: Dot = Dot {
     },
     counter: 1,
 };
+
+/// The reserved actor of [`WriteMarkers`].
+const MARKERS: Actor = Actor {
+    incarnation: u64::from_be_bytes(*b"attempts"),
+    epoch: 0,
+};
+
+/// Hashes of the writes that a get with a sloppy quorum has seen, which travel in its context as reserved dots.
+/// The get may have seen only an attempt that failed, so the context alone would not cover the retry.
+#[derive(Clone, PartialEq, Eq, Debug, Default)]
+pub struct WriteMarkers(Seen);
+
+impl WriteMarkers {
+    /// Returns the markers in an encoded context, or none if it is invalid.
+    pub fn decode(bytes: &Bytes, scope: impl Into<ContextScope>, key: KeyHash) -> Self {
+        let seen = Context::open(bytes, scope, key).unwrap_or_default();
+        Self(seen.without(&seen.without_actors(&[MARKERS].into())))
+    }
+
+    /// Returns true if the encoded context may have markers. Cheaper than [`decode`](Self::decode).
+    pub fn may_be_in(bytes: &[u8]) -> bool {
+        let actor = MARKERS.incarnation.to_be_bytes();
+        bytes.windows(actor.len()).any(|window| window == actor)
+    }
+
+    pub fn is_empty(&self) -> bool {
+        self.0.is_empty()
+    }
+
+    pub(crate) fn insert(&mut self, hash: u64) {
+        self.0.insert(Self::dot(hash));
+    }
+
+    pub(crate) fn contains(&self, hash: u64) -> bool {
+        self.0.contains(&Self::dot(hash))
+    }
+
+    fn dot(hash: u64) -> Dot {
+        Dot {
+            actor: MARKERS,
+            counter: hash % COUNTER_MAX + 1,
+        }
+    }
+}
 
 /// The versions of one key that a client has seen.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
@@ -85,12 +129,23 @@ impl Context {
     /// The result can exceed [`CONTEXT_BYTES_MAX`] after thousands of puts by several clients that never
     /// read. Such a context is rejected when it is passed back, with an error that advises reading the key.
     pub fn encode(&self, scope: impl Into<ContextScope>, key: KeyHash) -> Bytes {
-        // Nodes of older releases store the `ABSENT` marker in the record. It must not leak into a reader's
-        // context.
-        if self.seen.contains(&ABSENT) {
-            return Self::without_absent_marker(&self.seen).encode(scope, key);
+        // Nodes of older releases store reserved dots in the record. They must not leak into a reader's context.
+        if has_reserved_dots(&self.seen) {
+            return Self::seal(&without_reserved_dots(&self.seen), scope, key);
         }
         Self::seal(&self.seen, scope, key)
+    }
+
+    /// Encodes the context of a get with a sloppy quorum.
+    pub fn encode_marked(
+        &self,
+        markers: &WriteMarkers,
+        scope: impl Into<ContextScope>,
+        key: KeyHash,
+    ) -> Bytes {
+        let mut seen = without_reserved_dots(&self.seen);
+        seen.union(&markers.0);
+        Self::seal(&seen, scope, key)
     }
 
     /// Encodes the context of a read that found no value, or of a delete. A conditional write with this
@@ -104,12 +159,6 @@ impl Context {
     /// Returns true if `bytes` came from [`encode_absent`](Self::encode_absent) for this cluster and key.
     pub fn is_absent(bytes: &Bytes, scope: impl Into<ContextScope>, key: KeyHash) -> bool {
         Self::open(bytes, scope, key).is_ok_and(|seen| seen.contains(&ABSENT))
-    }
-
-    fn without_absent_marker(seen: &Seen) -> Self {
-        Self {
-            seen: seen.without(&Seen::from_iter([ABSENT])),
-        }
     }
 
     fn seal(seen: &Seen, scope: impl Into<ContextScope>, key: KeyHash) -> Bytes {
@@ -128,11 +177,12 @@ impl Context {
     /// If the context is corrupt or too long, or was issued for another key or cluster.
     pub fn decode(bytes: &Bytes, scope: impl Into<ContextScope>, key: KeyHash) -> Result<Self, ContextError> {
         let seen = Self::open(bytes, scope, key)?;
-        Ok(if seen.contains(&ABSENT) {
-            Self::without_absent_marker(&seen)
+        let seen = if has_reserved_dots(&seen) {
+            without_reserved_dots(&seen)
         } else {
-            Self { seen }
-        })
+            seen
+        };
+        Ok(Self { seen })
     }
 
     fn open(bytes: &Bytes, scope: impl Into<ContextScope>, key: KeyHash) -> Result<Seen, ContextError> {
@@ -152,4 +202,12 @@ impl Context {
         reader.finish()?;
         Ok(seen)
     }
+}
+
+fn has_reserved_dots(seen: &Seen) -> bool {
+    seen.contains(&ABSENT) || seen.counter_max(MARKERS) > 0
+}
+
+fn without_reserved_dots(seen: &Seen) -> Seen {
+    seen.without_actors(&[ABSENT.actor, MARKERS].into())
 }

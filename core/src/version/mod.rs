@@ -29,7 +29,7 @@ mod truncate;
 pub(crate) use codec::FRAME_BYTES;
 pub use codec::STATE_FORMAT_VERSION;
 pub(crate) use codec::{open_frame, put_actor, put_seen, read_actor, read_seen, seal_frame};
-pub use context::{CONTEXT_BYTES_MAX, Context, ContextError, ContextScope};
+pub use context::{CONTEXT_BYTES_MAX, Context, ContextError, ContextScope, WriteMarkers};
 pub use dot::{Actor, COUNTER_MAX, Dot};
 pub use head::{CONDITIONAL_INCARNATION, Head, Revision};
 pub use hlc::{Hlc, STAMP_AHEAD_MS_MAX, Stamp};

@@ -355,6 +355,12 @@ impl WriteLedger {
         for state in states {
             seen.union(&self.true_past(key, state));
         }
+        // A late attempt is dropped, but what it has superseded stays superseded by its write.
+        for dot in self.keys[key].dot_order.iter().rev() {
+            if !seen.contains(dot) && self.has_other_attempt_in(key, dot, &seen) {
+                self.add_with_past(key, *dot, &mut seen);
+            }
+        }
         seen
     }
 

@@ -260,10 +260,17 @@ fn build_response(
             if purpose == ReadPurpose::ForcedDelete {
                 visible.context.union(&state.context_seen());
             }
-            Ok(v1::GetResponse {
-                info: Some(response_info(served_by, policy.version)),
-                ..found_response(rings.context_scope(), key.hash(), &state, visible, bytes_max)?
-            })
+            let mut response = found_response(rings.context_scope(), key.hash(), &state, visible, bytes_max)?;
+            response.info = Some(response_info(served_by, policy.version));
+            if served_by.fallbacks_counted > 0 {
+                response.context = super::retry::marked_context::mark(
+                    &response.context,
+                    &state,
+                    rings.context_scope(),
+                    key,
+                )?;
+            }
+            Ok(response)
         }
         GetResult::Absent(state) => Err(not_found(rings, key, policy, state, served_by)),
         unavailable @ GetResult::Unavailable { .. } => Err(self::unavailable(key, unavailable)),

@@ -5,6 +5,7 @@
 pub(super) mod arrival;
 pub(super) mod increment_guard;
 pub(super) mod increments;
+pub(super) mod marked_context;
 pub(super) mod no_op;
 pub(super) mod receipt_reads;
 

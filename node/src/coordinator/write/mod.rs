@@ -22,7 +22,7 @@ use dynamo_core::{
     health::{Condition, Use},
     mutant,
     types::KeyHash,
-    version::{Context, Seen},
+    version::{Context, Seen, WriteMarkers},
 };
 use dynamo_proto::v1;
 use tokio::time::Instant;
@@ -196,6 +196,15 @@ async fn route(
         arrival = arrival.with_retry_after(QUICKEST_RETRY);
     }
     // The rare paths are boxed, so that they do not enlarge the future of every write.
+    if WriteMarkers::may_be_in(write.context()) {
+        let resolve = Box::pin(retry::marked_context::resolve(
+            coordinator,
+            &rings,
+            write,
+            deadline,
+        ));
+        write = resolve.await.map_err(Failure::not_applied)?;
+    }
     if read_before_write::is_needed(&write, source) {
         let read = Box::pin(read_before_write::complete(
             coordinator,

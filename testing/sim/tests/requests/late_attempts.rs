@@ -134,6 +134,24 @@ async fn strict_get(cluster: &Cluster, node: usize, key: usize) -> String {
         .await
 }
 
+/// Starts a cluster of three zones, and writes half of the keys.
+async fn set_up(cluster: &Cluster, kind: Kind) {
+    (0..6).for_each(|node| cluster.set_zone(node, format!("zone-{}", node % 3)));
+    cluster.bootstrap().await;
+    let policy = cluster
+        .http(0, 7700, &format!("PUT /v1/b?conflict={}", kind.conflict))
+        .await;
+    assert!(policy.starts_with("HTTP/1.1 204"), "{policy}");
+    cluster.wait_settled().await;
+    join_all((0..KEYS / 2).map(|key| call(cluster, key, kind.earlier, "earlier"))).await;
+}
+
+/// Returns the links between the faulty zone and the others.
+fn links() -> impl Iterator<Item = (String, String)> {
+    ZONE.into_iter()
+        .flat_map(|node| OTHERS.map(|other| (id(node), id(other))))
+}
+
 fn check(fault: Fault, fault_ms: u64, kind: Kind) {
     let options = ClusterOptions {
         configure: |config| config.background.exchange_interval_ms = 10_000,
@@ -142,19 +160,7 @@ fn check(fault: Fault, fault_ms: u64, kind: Kind) {
     let mut world = World::new(options, 1);
     world.client("user", async move |cluster| {
         let cluster = &cluster;
-        (0..6).for_each(|node| cluster.set_zone(node, format!("zone-{}", node % 3)));
-        cluster.bootstrap().await;
-        let policy = cluster
-            .http(0, 7700, &format!("PUT /v1/b?conflict={}", kind.conflict))
-            .await;
-        assert!(policy.starts_with("HTTP/1.1 204"), "{policy}");
-        cluster.wait_settled().await;
-        join_all((0..KEYS / 2).map(|key| call(cluster, key, kind.earlier, "earlier"))).await;
-
-        let links = || {
-            ZONE.into_iter()
-                .flat_map(|node| OTHERS.map(|other| (id(node), id(other))))
-        };
+        set_up(cluster, kind).await;
         let end_ms = host::now_ms() + fault_ms;
         match fault {
             Fault::CutOffZone => links().for_each(|(node, other)| add_link_fault(node, other, Cut)),
@@ -202,6 +208,67 @@ fn check(fault: Fault, fault_ms: u64, kind: Kind) {
             assert_eq!(listed, None, "round {round}: {listing}");
             assert!(round < 23 || !failures.contains(&true));
             host::sleep(50 * round as u64).await;
+        }
+    });
+    world.run();
+}
+
+#[test]
+fn removal_after_a_sloppy_get_of_the_first_attempt_removes_the_retry() {
+    let blind_lww = Kind {
+        conflict: "lww",
+        ..Kind::BLIND
+    };
+    for kind in [Kind::BLIND, blind_lww, Kind::SET, Kind::SET_MEMBER] {
+        check_sloppy_context(kind);
+    }
+}
+
+fn check_sloppy_context(kind: Kind) {
+    let mut world = World::new(ClusterOptions::new(6), 1);
+    world.client("user", async move |cluster| {
+        let cluster = &cluster;
+        set_up(cluster, kind).await;
+        links().for_each(|(node, other)| add_link_fault(node, other, Cut));
+        let write_and_remove = async |key: usize| {
+            assert!(!attempt(cluster, ZONE[key % 2], key, kind.write, "write").await);
+            call(cluster, key, kind.write, "write").await;
+            host::sleep(4000).await;
+            let read = cluster
+                .http(ZONE[key % 2], 7700, &format!("GET /v1/b/key-{key}"))
+                .await;
+            let context = read.lines().find(|line| line.starts_with("dynamo-context: "));
+            let context = context.filter(|_| kind.is_shown_in(&read))?;
+            let request = format!("{} /v1/b/key-{key}?{}", kind.removal[0], kind.removal[1]);
+            let reply = cluster
+                .http_with_headers(OTHERS[key % 4], 7700, &request, &[context])
+                .await;
+            assert!(reply.starts_with("HTTP/1.1 20"), "{reply}");
+            Some(key)
+        };
+        // An earlier plain value would look like the write.
+        let first = if kind.evidence == PLAIN.evidence {
+            KEYS / 2
+        } else {
+            0
+        };
+        let removed = join_all((first..4 * KEYS).map(write_and_remove)).await;
+        let removed: Vec<usize> = removed.into_iter().flatten().collect();
+        assert!(
+            removed.len() >= KEYS / 4,
+            "{}: only {removed:?} were read",
+            kind.conflict
+        );
+        for is_healed in [false, true] {
+            if is_healed {
+                links().for_each(|(node, other)| remove_link_fault(node, other, Cut));
+                cluster.wait_settled().await;
+            }
+            for key in &removed {
+                let response = strict_get(cluster, OTHERS[0], *key).await;
+                let is_removed = !kind.is_shown_in(&response) && !response.starts_with("HTTP/1.1 5");
+                assert!(is_removed, "{} key {key}: {response}", kind.conflict);
+            }
         }
     });
     world.run();
