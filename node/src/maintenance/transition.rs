@@ -376,10 +376,11 @@ async fn erase(maintenance: &Maintenance, partition: PartitionId) -> anyhow::Res
             // A ring has assigned the partition to this node again.
             return Ok(erased);
         }
-        let page = maintenance
-            .replica
-            .page(partition, after.take(), ERASE_BATCH_RECORDS)
-            .await?;
+        let replica = &maintenance.replica;
+        let page = match replica.page(partition, after.clone(), ERASE_BATCH_RECORDS).await {
+            Err(StoreError::Damaged { .. }) if erase_corrupt(replica, partition).await? => continue,
+            page => page?,
+        };
         after = page.entries.last().map(|(key, _)| key.clone());
         let removals = page
             .entries
@@ -391,6 +392,26 @@ async fn erase(maintenance: &Maintenance, partition: PartitionId) -> anyhow::Res
         if page.done || after.is_none() {
             return Ok(erased);
         }
+    }
+}
+
+/// Erases the corrupt records of a partition that was handed off. Returns true if there were any.
+async fn erase_corrupt(replica: &LocalReplica, partition: PartitionId) -> anyhow::Result<bool> {
+    let (mut after, mut has_erased) = (None, false);
+    loop {
+        let page = replica.encoded_page(partition, after).await?;
+        for (key, state) in page.records {
+            if KeyState::decode(state).is_err() {
+                let key = DataKey::parse(key)?;
+                replica.records.writer.remove_corrupt(&key).await?;
+                replica.records.corrupt.remove(&key);
+                has_erased = true;
+            }
+        }
+        let Some(last) = page.next else {
+            return Ok(has_erased);
+        };
+        after = Some(DataKey::parse(last)?);
     }
 }
 

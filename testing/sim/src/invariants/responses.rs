@@ -283,6 +283,12 @@ pub fn check_acknowledgement(
     for dot in &write.dots {
         true_past.insert(*dot);
     }
+    // The context of a sloppy get also stands for the other attempts of the writes that the get has seen.
+    for dot in entry.dot_order.iter().filter(|dot| context.contains(dot)) {
+        if oracle.ledger.has_other_attempt_in(write.key, dot, &write.past) {
+            true_past.insert(*dot);
+        }
+    }
     let synced_count = oracle.ledger.copies_in(write.region, number);
     let reported_count = if oracle.knobs.sync_interval_ms.is_none() {
         outcome.acks

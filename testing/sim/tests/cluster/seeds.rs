@@ -14,6 +14,9 @@ use super::support::{run_and_check, sim_command};
 
 /// No feature selects watched expiries or records that change their owners, so other seeds may have none.
 const SEED_WITH_EXPIRIES_AND_HANDOFFS: u64 = 50_780;
+/// A zone outage while two replicas of a key move, a retry just after a partition has healed, and a corrupt record
+/// in a partition that was handed off.
+const RARE_FAULT_MODEL_SEEDS: [u64; 3] = [2418, 3359, 4034];
 
 /// Runs a job in which no invariant may be violated. `flags` reproduce the job with `dynamo-sim`.
 fn check_job(job: &Job, flags: &str) -> Stats {
@@ -85,7 +88,7 @@ fn invariants_hold_for_every_pair_of_features() {
 fn guarantees_hold_without_exemptions_within_the_fault_model() {
     let count = case_count(1000, 30);
     let run = |seed| check_job(&Job::new(Knobs::within_fault_model(seed, &[])), "--fault-model");
-    let all_stats: Vec<Stats> = (1..=count).map(run).collect();
+    let all_stats: Vec<Stats> = (1..=count).chain(RARE_FAULT_MODEL_SEEDS).map(run).collect();
     assert!(
         sum(&all_stats, |stats| stats.acked) > 100 * count
             && sum(&all_stats, |stats| stats.hints_stored) > count
