@@ -6,6 +6,7 @@ use std::sync::Arc;
 use dynamo_core::{
     coordinator::{Candidates, FailureKind, WriteState},
     mutant,
+    retry::Attempt,
     types::{KeyHash, MemberId},
 };
 use dynamo_proto::peer;
@@ -15,7 +16,10 @@ use crate::{
     coordinator::Arrival,
     deadline::Deadline,
     failure::{Failure, Reason},
-    messages::write::{ClientWrite, WriteReply},
+    messages::{
+        convert,
+        write::{ClientWrite, WriteReply},
+    },
     replica::LocalReplica,
     telemetry::traces,
 };
@@ -65,6 +69,12 @@ pub(super) async fn to_coordinator(
         mutant!("ForwardedToLeavers", return false);
         rings.is_removal_imminent(member)
     };
+    // After a long pause of this node, the write may be older than the receipts.
+    if let Ok(Some(op_id)) = convert::op_id(write.op_id())
+        && let attempt @ Attempt::Retry { .. } = replica.records.retries.assess(write.attempt())
+    {
+        write.set_attempt(op_id, attempt);
+    }
     let can_coordinate = rejection.is_none();
     for candidate in candidates.coordinators(is_leaving) {
         if candidate.member == *rings.me() {
