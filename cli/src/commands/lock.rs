@@ -28,6 +28,23 @@ use crate::{
 mod job;
 
 pub(super) async fn run(global: &Global, options: &Lock, output: Output) -> Result<ExitCode, Failure> {
+    #[cfg(unix)]
+    let got_sigint = {
+        let flag = std::sync::Arc::default();
+        signal_hook::flag::register(signal_hook::consts::SIGINT, std::sync::Arc::clone(&flag))
+            .map_err(|error| Failure::new("cannot handle Ctrl-C", error.to_string()))?;
+        flag
+    };
+    let result = run_locked(global, options, output).await;
+    // A shell stops its script after Ctrl-C only if the command has died of SIGINT.
+    #[cfg(unix)]
+    if got_sigint.load(std::sync::atomic::Ordering::SeqCst) {
+        let _ = signal_hook::low_level::emulate_default_handler(signal_hook::consts::SIGINT);
+    }
+    result
+}
+
+async fn run_locked(global: &Global, options: &Lock, output: Output) -> Result<ExitCode, Failure> {
     let key = options.key.bytes()?;
     let name = values::show(&key);
     let attempted = format!("cannot take the lock {name:?}");

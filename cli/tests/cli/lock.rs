@@ -149,6 +149,16 @@ async fn command_that_dies_of_a_signal_leaves_no_children_running() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn lock_releases_and_then_dies_of_sigint_so_that_a_calling_script_stops() {
+    let ring = ring(1, 1, 1, 8).await;
+    let (mut child, _output) = hold(&ring, "1h", "sleep 3600 & echo started; kill -INT $PPID; wait").await;
+    let status = within_deadline("dynamoctl exits", child.wait()).await.unwrap();
+    assert_eq!(std::os::unix::process::ExitStatusExt::signal(&status), Some(2));
+    let retaken = ctl(&ring, &["lock", "job", "--wait", "0s", "--", "true"]).await;
+    assert_eq!(retaken.code, 0);
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn sigquit_stops_the_command() {
     let ring = ring(1, 1, 1, 8).await;
     let (child, output) = hold(&ring, "1h", "sleep 3600 & echo started; kill -QUIT $PPID; wait").await;
