@@ -13,7 +13,9 @@ use std::collections::VecDeque;
 pub use self::markers::{cover_marked_writes, mark_writes};
 use crate::crdt::{OP_IDS_MIN, compacted_ancestors, deleted_attempts};
 use crate::mutant;
-use crate::version::{Content, Dot, KeyState, Receipt, Seen, Sibling, Stamp, WriteId};
+use crate::version::{
+    CONDITIONAL_INCARNATION, Content, Dot, KeyState, Receipt, Seen, Sibling, Stamp, WriteId,
+};
 
 /// How long a replica keeps a receipt, unless the receipts exceed their memory budget.
 pub const RETRY_WINDOW_MS: u64 = 60_000;
@@ -166,9 +168,9 @@ impl ReceiptSearch {
 
     /// Returns true if the search must also query the primaries that are considered unreachable. The failure
     /// detector notices late that a node has returned, and that node may have the only receipt of an attempt
-    /// that a read has already returned.
+    /// that a read has already returned. A mere possible retry must not pay for that wait.
     pub fn includes_unreachable(&self) -> bool {
-        self.attempt.age_ms().is_some() || (!self.may_count_twice && self.attempt.may_be_retry())
+        self.attempt.age_ms().is_some()
     }
 
     /// Records a primary's response. A suspect store's receipt is valid, but its lack of one proves nothing.
@@ -449,11 +451,19 @@ fn overwritten_attempts(
         mutant!("BusyKeyKeepsLateAttempt", return false);
         // The attempt may itself have replaced the write that superseded its logged attempt.
         let may_be_successor = logged_dot(attempt).is_some_and(|dot| is_superseded(holder, &dot));
-        has_newer(holder, attempt) || (has_newer(other, attempt) && !may_be_successor)
+        has_newer(holder, attempt)
+            || ((has_newer(other, attempt) || is_conditional(other)) && !may_be_successor)
     };
     let dropped = late.into_iter();
     let dropped = dropped.filter(|(_, attempt)| replaces_nothing_new || is_outlived(attempt));
     dropped.map(|(dot, _)| *dot).collect()
+}
+
+/// Returns true if all versions of `state` come from conditional writes. These are never late attempts, and their
+/// stamps are backdated.
+fn is_conditional(state: &KeyState) -> bool {
+    let mut dots = state.siblings().keys().peekable();
+    dots.peek().is_some() && dots.all(|dot| dot.actor.incarnation == CONDITIONAL_INCARNATION)
 }
 
 /// Returns the time of a version's write. A [backdated](crate::replica::plan_lww_delete) tombstone has it as

@@ -111,11 +111,10 @@ fn dead_member_may_hold_an_attempt_although_all_primaries_respond() {
 }
 
 #[test]
-fn retries_query_unreachable_primaries_but_possible_retries_of_increments_do_not() {
+fn only_known_retries_query_unreachable_primaries() {
     assert!(search(RETRY, true, &[]).includes_unreachable());
     assert!(search(RETRY, false, &[]).includes_unreachable());
-    assert!(search(Attempt::PossibleRetry, false, &[]).includes_unreachable());
-    assert!(!search(Attempt::First, false, &[]).includes_unreachable());
+    assert!(!search(Attempt::PossibleRetry, false, &[]).includes_unreachable());
     assert!(!search(Attempt::PossibleRetry, true, &[]).includes_unreachable());
 }
 
@@ -265,6 +264,10 @@ fn late_attempt_of_a_busy_key_is_dropped_if_a_newer_version_outlives_it() {
     let overwritten = at(20, &[dot(2)], dot(3), "y");
     assert!(late(&overwritten, &at(10, &[dot(4)], dot(1), "x")));
     assert!(!late(&overwritten, &at(30, &[dot(4)], dot(1), "x")));
+    let mut revision = dot(3);
+    revision.actor.incarnation = CONDITIONAL_INCARNATION;
+    let swapped = at(1, &[dot(2)], revision, "y");
+    assert!(late(&swapped, &at(30, &[dot(4)], dot(1), "x")));
 
     let backdated = Sibling {
         stamp: Stamp(0),

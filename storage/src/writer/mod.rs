@@ -426,8 +426,8 @@ impl Writer {
         self.repair(storage_key.into(), Some(state)).await
     }
 
-    /// Deletes a record if it fails its checksum. Use this only for records that no other node can repair:
-    /// hints, and records that no other primary has.
+    /// Deletes a record if it fails its checksum. Use this only for records that need no repair: hints,
+    /// records that no other primary has, and records that were handed off.
     ///
     /// # Errors
     /// See [`WriteError`].
