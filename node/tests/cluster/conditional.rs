@@ -397,13 +397,11 @@ async fn conditional_write_fails_over_to_next_primary_but_needs_a_quorum() {
     );
 
     cluster.stop_node(primaries[1]).await;
-    let error = put_if(
-        &cluster,
-        others[0],
-        put_with_op_id("", "name", "third", &current.context),
-    )
-    .await;
-    let error = error.unwrap_err();
+    let first_attempt = v1::PutRequest {
+        attempt: Some(v1::Attempt::default()),
+        ..put_with_op_id("", "name", "third", &current.context)
+    };
+    let error = put_if(&cluster, others[0], first_attempt).await.unwrap_err();
     assert!(
         [Code::Unavailable, Code::DeadlineExceeded].contains(&error.code()),
         "{error}"

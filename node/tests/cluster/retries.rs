@@ -169,7 +169,16 @@ async fn node_that_cannot_tell_reports_unknown_and_writes_nothing() {
         attempt: retry(10),
         ..new.clone()
     };
-    for (put, expected) in [(new, "not_applied"), (marked, "unknown"), (applied, "unknown")] {
+    let first = v1::PutRequest {
+        attempt: Some(v1::Attempt::default()),
+        ..new.clone()
+    };
+    for (put, expected) in [
+        (first, "not_applied"),
+        (new, "unknown"),
+        (marked, "unknown"),
+        (applied, "unknown"),
+    ] {
         assert_eq!(outcome(&cluster.kv(0).put(put).await.unwrap_err()), expected);
     }
     assert_eq!(

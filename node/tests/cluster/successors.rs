@@ -25,7 +25,11 @@ async fn successors_are_ready_while_the_members_that_they_replace_still_serve() 
             .put_ok(index, put(&format!("key-{index}"), "value", &Bytes::new()))
             .await;
     }
-    assert_eq!(cluster.transition(0).await.step, "reading");
+    // A leaver learns by gossip that all have synced, and then stays at this step for `leave_s`.
+    until("a leaver is at the last step", || async {
+        cluster.transition(0).await.step == "reading"
+    })
+    .await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
