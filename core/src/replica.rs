@@ -251,9 +251,7 @@ pub fn create_lww_version(
     if let Some(stored) = stored {
         // Check for a retry before extending the context: the original write must not supersede siblings that
         // only the retry has seen.
-        let original = find_original_write(stored, &update);
-        mutant!("RetrySupersedesLater", let original = None);
-        if let Some(original) = original {
+        if let Some(original) = find_original_write(stored, &update) {
             return Ok(original);
         }
         let stamp = advance_past_siblings(stored, update.stamp);
@@ -454,6 +452,7 @@ fn find_original_write(stored: &KeyState, retry: &Update) -> Option<NewVersion> 
     }
     // A retry may have read versions that the original write has not superseded.
     let live: Seen = stored.siblings().keys().copied().collect();
+    mutant!("RetrySupersedesLater", let live = Seen::new());
     let delta = KeyState::from_write(&retry.context.without(&live), *dot, first.clone());
     Some(NewVersion {
         state: stored.clone(),

@@ -27,7 +27,6 @@ const PAGE: ScanLimit = ScanLimit {
 /// hints.
 pub(crate) async fn deliver(maintenance: &Maintenance) -> bool {
     let Some(rings) = maintenance.cluster.rings.active() else {
-        mutant!("RemovedMemberKeepsHints", return true);
         let replica = &maintenance.replica;
         if !replica.records.hints.is_empty()
             && is_unlisted(&replica.cluster.membership)

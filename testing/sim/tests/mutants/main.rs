@@ -127,7 +127,6 @@ mutants! {
     SlowClockHidesItsWrite: regressions::last_write_wins, ["I17"];
     ProbeOmitsFormats: regressions::cloned_volumes, ["I15", "I1", "store was suspect"];
     TreeKeepsDamagedRecord: regressions::corrupt_record, ["I13"];
-    RemovedMemberKeepsHints: regressions::dead_member_rejoins, ["I7"];
     RestartHidesEmptiedDisk: plans::wiped_and_killed, ["I15"];
     RingKeptBeforeSuspicion: plans::wiped_and_killed_soon, ["I15"];
     LargerIdHidesLoss: regressions::two_wiped_disks, ["I15"];

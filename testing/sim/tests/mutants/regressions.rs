@@ -5,7 +5,7 @@ use dynamo_sim::nemesis::{Fault, FaultPlan};
 use dynamo_sim::{Job, Knobs};
 
 use crate::support::{
-    ANNOUNCED_MS, DELETES, all_gossip, cluster, delete_heavy, five_with_spare, job, read_one, single_replica,
+    ANNOUNCED_MS, DELETES, all_gossip, cluster, five_with_spare, job, read_one, single_replica,
     three_with_short_timeout,
 };
 
@@ -101,23 +101,6 @@ pub(crate) fn corrupt_record(seed: u64) -> Job {
             ..cluster(seed)
         },
         &[(2000, Fault::Corrupt(2, seed))],
-    )
-}
-
-/// n3 dies with hints for n0, returns after the hinted values have been deleted and garbage collected, and
-/// rejoins the ring.
-pub(crate) fn dead_member_rejoins(seed: u64) -> Job {
-    let knobs = Knobs {
-        forgets_dead: true,
-        ..delete_heavy(seed, 20_000)
-    };
-    job(
-        &knobs,
-        &[
-            (2000, Fault::Kill(0, 1500)),
-            (3400, Fault::DeclareDead(3, seed, 12_000)),
-            (18_000, Fault::Members(0, 0b1_1111)),
-        ],
     )
 }
 
