@@ -12,6 +12,8 @@ spec:
       - {apiGroups: [""], apiVersions: [v1], operations: [CREATE], resources: [pods]}
   matchConditions:
     - {name: has-no-registry, expression: "!object.spec.containers[0].image.contains('/')"}
+    # The operator of 32d10815 records a rewritten image as the cluster's own, which restarts the members once.
+    - {name: is-not-released, expression: "!object.spec.containers[0].image.endsWith(':released')"}
   mutations:
     - patchType: JSONPatch
       jsonPatch:
