@@ -192,9 +192,9 @@ async fn wait_for_newer_image(cluster: &Cluster) -> anyhow::Result<String> {
 
 fn image_of(pod: &Pod) -> &str {
     let container = pod.spec.as_ref().and_then(|spec| spec.containers.first());
-    container
-        .and_then(|container| container.image.as_deref())
-        .unwrap_or_default()
+    let image = container.and_then(|container| container.image.as_deref());
+    // `kind/rewrite-images.yaml` adds the default registry.
+    image.unwrap_or_default().trim_start_matches("docker.io/library/")
 }
 
 /// Waits until members of both releases are ready.
