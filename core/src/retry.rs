@@ -383,6 +383,20 @@ impl Outages {
     }
 }
 
+/// Returns the receipts that a replica logs when a repair or a hint brings it `state` at `now_ms`: those of the
+/// versions within the retry window. Their coordinator may have the only other receipt, and be unreachable.
+pub fn receipts_of_recent_versions(state: &KeyState, now_ms: u64) -> Vec<Receipt> {
+    mutant!("RepairLeavesNoReceipt", return Vec::new());
+    let is_recent = |stamp: Stamp| stamp.is_plausible(now_ms) && now_ms < stamp.ms() + RETRY_WINDOW_MS;
+    let versions = state.base().siblings().iter();
+    let recent = versions.filter(|(_, version)| is_recent(written_at(version)));
+    let receipt = |(dot, version): (&Dot, &Sibling)| {
+        let (id, dot) = (version.write_id()?, Some(*dot));
+        Some(Receipt { id, dot })
+    };
+    recent.filter_map(receipt).collect()
+}
+
 /// Returns the versions in either state that repeat a write which the other state has superseded, so that a
 /// merge would keep an overwritten value. `dot_of` looks up a version's write; see
 /// [`ReceiptLookup::dot_for`].
@@ -399,8 +413,10 @@ pub fn late_attempts(
         return late;
     }
     mutant!("StoredAttemptSurvives", return late);
-    // Both attempts may have arrived before a write whose coordinator had only one of them.
-    overwritten_attempts(stored, incoming.base(), |_| None)
+    // Both attempts may have arrived before a write whose coordinator had only one of them. If that write is a
+    // proposal that loses, the base still has the other attempt.
+    mutant!("AttemptBeatsConditionalWrite", let incoming = incoming.base());
+    overwritten_attempts(stored, incoming, |_| None)
 }
 
 /// Returns the versions of `holder` that `other` has not seen, although it has superseded another attempt of
@@ -478,7 +494,7 @@ fn written_at(version: &Sibling) -> Stamp {
 /// Supersedes the [late attempts](late_attempts) in a merged record, those of deleted CRDT updates, and the
 /// ancestors of a compacted value, unless they are its only versions. Returns true if the record changed.
 pub fn supersede_late_attempts(merged: &mut KeyState, mut late: Seen) -> bool {
-    late.union(&deleted_attempts(merged.base()));
+    late.union(&deleted_attempts(merged));
     late.union(&compacted_ancestors(merged));
     !late.is_empty()
         && merged.siblings().keys().any(|dot| !late.contains(dot))

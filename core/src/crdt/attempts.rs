@@ -40,7 +40,7 @@ pub(super) fn cancel_late_attempts(left: &mut Value, right: &mut Value) {
 /// Removes from `value`, the merge of the live siblings of `record`, the late attempts of deleted updates. Must
 /// precede the merge of the tombstones.
 pub(super) fn cancel_deleted_attempts(value: &mut Value, record: &KeyState) {
-    for deletion in recent_deletions(record) {
+    for deletion in recent_deletions(record, record) {
         let cancelled = find_cancelled(value, &deletion);
         remove_marks(value, cancelled);
     }
@@ -48,12 +48,14 @@ pub(super) fn cancel_deleted_attempts(value: &mut Value, record: &KeyState) {
 
 /// Returns the siblings that add only late attempts to a deleted value. They would make the key exist again.
 pub(crate) fn deleted_attempts(record: &KeyState) -> Seen {
-    let mut dots = Seen::new();
-    if record.siblings().len() < 2 {
+    let (base, mut dots) = (record.base(), Seen::new());
+    if record.siblings().len().max(base.siblings().len()) < 2 {
         return dots;
     }
-    for deletion in recent_deletions(record) {
-        let siblings = record.siblings().iter();
+    // If a conditional delete loses, the base still has the attempt that it would have deleted.
+    let parts = record.heads().iter().map(|head| &head.write).chain([base]);
+    for deletion in parts.flat_map(|part| recent_deletions(part, base)) {
+        let siblings = base.siblings().iter();
         for (dot, sibling) in siblings.filter(|(_, sibling)| !sibling.is_tombstone()) {
             let Some(value) = Value::header_of(sibling) else {
                 continue;
@@ -291,10 +293,10 @@ fn dots_of(store: Option<&impl DotStore>) -> Seen {
     dots
 }
 
-/// Returns the record's deletions, except those that precede a value by more than the retry window. That value
-/// may reuse an op id, on a replica that had already garbage-collected the tombstone.
-fn recent_deletions(record: &KeyState) -> impl Iterator<Item = Value> {
-    let values = record
+/// Returns the deletions in `record`, except those that precede a value in `values` by more than the retry window.
+/// That value may reuse an op id, on a replica that had already garbage-collected the tombstone.
+fn recent_deletions(record: &KeyState, values: &KeyState) -> impl Iterator<Item = Value> {
+    let values = values
         .siblings()
         .values()
         .filter(|sibling| !sibling.is_tombstone());

@@ -1,7 +1,7 @@
 use bytes::Bytes;
 
 use super::*;
-use crate::version::{Actor, Content, Sibling, Stamp};
+use crate::version::{Actor, Content, Head, Revision, Sibling, Stamp};
 
 mod data_types;
 
@@ -319,6 +319,47 @@ fn overwrite_of_one_stored_attempt_supersedes_the_other() {
     let late = |value| late_attempts(&stored, &write(&[dot(2)], dot(3), value), |_, _| None);
     assert_eq!(late("y"), Seen::from_iter([dot(1)]));
     assert_eq!(late("x"), Seen::new());
+}
+
+#[test]
+fn conditional_overwrite_of_one_stored_attempt_supersedes_the_other() {
+    let retry = write(&[], dot(2), "x");
+    let mut stored = write(&[], dot(1), "x");
+    stored.merge(&retry);
+    let revision = dot(CONDITIONAL_INCARNATION);
+    let proposal = retry.with_head(Head {
+        region: 0,
+        revision: Revision::from_u64(1).unwrap(),
+        write: write(&[dot(2)], revision, "y"),
+        pending: Vec::new(),
+        confirmed: Vec::new(),
+    });
+    let late = late_attempts(&stored, &proposal, |_, _| None);
+    stored.merge(&proposal);
+    supersede_late_attempts(&mut stored, late);
+    assert!(stored.siblings().keys().eq([&revision]));
+    assert!(
+        stored.base().siblings().keys().eq([&dot(2)]),
+        "the proposal may lose"
+    );
+}
+
+#[test]
+fn repair_brings_the_receipts_of_versions_within_the_retry_window() {
+    let written_ms = 10 * RETRY_WINDOW_MS;
+    let sibling = Sibling {
+        stamp: Stamp::from_ms(written_ms),
+        ..write(&[], dot(1), "x").siblings()[&dot(1)].clone()
+    };
+    let receipt = Receipt {
+        id: sibling.write_id().unwrap(),
+        dot: Some(dot(1)),
+    };
+    let state = KeyState::from_write(&Seen::new(), dot(1), sibling);
+    let receipts = |now_ms| receipts_of_recent_versions(&state, now_ms);
+    assert_eq!(receipts(written_ms + RETRY_WINDOW_MS - 1), [receipt]);
+    assert_eq!(receipts(written_ms + RETRY_WINDOW_MS), []);
+    assert_eq!(receipts(0), [], "the timestamp is from a wrong clock");
 }
 
 #[test]

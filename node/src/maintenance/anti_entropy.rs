@@ -274,12 +274,7 @@ impl ExchangeContext {
             );
             return PullResult::Failed;
         };
-        let merged = self
-            .maintenance
-            .replica
-            .records
-            .merge(key, state.clone(), true)
-            .await;
+        let merged = self.maintenance.replica.repair(key, state.clone(), true).await;
         match (merged, self.load_unmarked(&position).await) {
             (Ok(_), Ok(Some(local))) => PullResult::Merged {
                 is_peer_behind: local != state && has_changes_for(&local, &state),

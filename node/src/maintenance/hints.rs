@@ -185,8 +185,7 @@ pub(super) async fn write_durably(
         if target == rings.me() {
             if maintenance
                 .replica
-                .records
-                .merge(key.clone(), state.clone(), true)
+                .repair(key.clone(), state.clone(), true)
                 .await
                 .is_err()
             {

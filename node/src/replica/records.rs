@@ -7,7 +7,6 @@ use bytes::Bytes;
 use dynamo_core::{
     anti_entropy::{KeyPage, KeySummary, MerkleTree, exchange::KEYS_PER_MESSAGE},
     conditional::Promises,
-    coordinator::{Ack, FailureKind, ReplicaFailure},
     gc::{self, GcMark},
     listing::Position,
     mutant,
@@ -23,7 +22,7 @@ use dynamo_storage::{
     read_store,
     records::{self, EncodedPage, RecordDigest, RecordPage},
     trees::{PartitionTrees, leaf_keys},
-    writer::{WriteError, Writer},
+    writer::Writer,
 };
 use parking_lot::Mutex;
 
@@ -148,31 +147,6 @@ impl Records {
             return Ok(None);
         }
         self.load(key).await
-    }
-
-    /// Merges a state into the local record.
-    ///
-    /// # Errors
-    /// Returns a replica failure of kind `Storage` if the write fails.
-    pub(crate) async fn merge(
-        &self,
-        key: DataKey,
-        state: KeyState,
-        sync: bool,
-    ) -> Result<Ack, ReplicaFailure> {
-        let hash = key.hash();
-        let merged = self.writer.merge(key, state, sync).await;
-        merged
-            .map(|committed| Ack {
-                durable: committed.durable,
-            })
-            .map_err(|error| {
-                tracing::warn!(key_hash = %hash, %error, "the local merge failed");
-                ReplicaFailure {
-                    sent: matches!(error, WriteError::Storage(_)),
-                    kind: FailureKind::Storage,
-                }
-            })
     }
 
     /// Makes all earlier writes durable. Returns false if the sync fails.

@@ -2,13 +2,12 @@
 //!
 //! This module enforces one invariant: while the store may still turn out to be rolled back and be
 //! quarantined, every write is also stored as a hint for this node, so that it survives the quarantine.
-//! Repair writes are exempt, because their data exists on another node. They use [`Records::merge`].
-//!
-//! [`Records::merge`]: super::Records::merge
+//! Repair writes are exempt, because their data exists on another node. They use [`LocalReplica::repair`].
 
 use std::time::Duration;
 
 use dynamo_core::{
+    coordinator::{Ack, FailureKind, ReplicaFailure},
     health::Use,
     mutant,
     types::MemberId,
@@ -17,7 +16,7 @@ use dynamo_core::{
 use dynamo_storage::{
     DataKey,
     hints::HintError,
-    writer::{Committed, PreparedWrite, RecordSummary, WriteError, WriteIntent},
+    writer::{Committed, MergeSource, PreparedWrite, RecordSummary, WriteError, WriteIntent},
 };
 
 use crate::{
@@ -55,13 +54,49 @@ impl LocalReplica {
         }
         let safety_hint = self.safety_hint(&delta);
         let writer = &self.records.writer;
-        let pending = writer.submit_overwrite(key, delta, receipt.into(), replaced, sync)?;
+        let source = receipt.map_or_else(|| self.repair_source(), MergeSource::Write);
+        let pending = writer.submit_overwrite(key, delta, source, replaced, sync)?;
         let _timers = (
             timeline::wait_for(WaitCause::Disk),
             self.metrics.activity.begin_disk_write(),
         );
         let committed = pending.wait().await?;
         self.store_safety_hint(key, safety_hint, committed).await
+    }
+
+    /// Merges a state that no client waits for, such as another replica's record, into the local record.
+    ///
+    /// # Errors
+    /// Returns a replica failure of kind `Storage` if the write fails.
+    pub(crate) async fn repair(
+        &self,
+        key: DataKey,
+        state: KeyState,
+        sync: bool,
+    ) -> Result<Ack, ReplicaFailure> {
+        let hash = key.hash();
+        let writer = &self.records.writer;
+        let merge = async {
+            writer
+                .submit_merge(key, state, self.repair_source(), sync)?
+                .wait()
+                .await
+        };
+        match merge.await {
+            Ok(Committed { durable }) => Ok(Ack { durable }),
+            Err(error) => {
+                tracing::warn!(key_hash = %hash, %error, "the local merge failed");
+                Err(ReplicaFailure {
+                    sent: matches!(error, WriteError::Storage(_)),
+                    kind: FailureKind::Storage,
+                })
+            }
+        }
+    }
+
+    fn repair_source(&self) -> MergeSource {
+        let now_ms = self.cluster.clock.now_ms();
+        MergeSource::Repair { now_ms }
     }
 
     /// Assigns a dot (version ID) to a write that this node coordinates, and queues the write for the data

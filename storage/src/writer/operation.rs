@@ -67,14 +67,11 @@ pub enum MergeSource {
     Write(Receipt),
     /// A proposal of a conditional operation. Its head carries confirmed receipts.
     Vote,
-    /// A repair, or a write without an op ID.
+    /// A repair, a hint or a write without an op ID, at the cluster's time `now_ms`. Its recent versions get
+    /// receipts.
+    Repair { now_ms: u64 },
+    /// A state that implies no receipts, such as a restored record.
     Other,
-}
-
-impl From<Option<Receipt>> for MergeSource {
-    fn from(receipt: Option<Receipt>) -> Self {
-        receipt.map_or(Self::Other, Self::Write)
-    }
 }
 
 impl From<Update> for WriteIntent {

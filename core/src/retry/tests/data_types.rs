@@ -8,7 +8,7 @@ use crate::crdt::{
 use crate::replica::{EpochAllocator, EpochEntry};
 use crate::retry::supersede_late_attempts;
 use crate::types::Incarnation;
-use crate::version::{KeyState, Seen, Sibling, Stamp, TOMBSTONE_EXPIRY_MS};
+use crate::version::{Head, KeyState, Revision, Seen, Sibling, Stamp, TOMBSTONE_EXPIRY_MS};
 
 const SET: DataType = DataType::Leaf(LeafType::Set);
 const REGISTER: DataType = DataType::Leaf(LeafType::Register);
@@ -169,6 +169,23 @@ fn late_assignment_does_not_revive_a_deleted_register() {
         late.update(1, assign("old"));
         healthy.update(1, assign("old"));
         healthy.delete();
+    });
+}
+
+#[test]
+fn late_add_does_not_revive_a_set_after_a_conditional_delete() {
+    check(SET, None, |late, healthy| {
+        late.update(1, add("a"));
+        healthy.update(1, add("a"));
+        let base = healthy.state.clone();
+        healthy.delete();
+        healthy.state = base.with_head(Head {
+            region: 0,
+            revision: Revision::from_u64(1).unwrap(),
+            write: healthy.state.clone(),
+            pending: Vec::new(),
+            confirmed: Vec::new(),
+        });
     });
 }
 

@@ -364,7 +364,7 @@ impl RunningGet {
         let (is_local, state) = (member == self.me, state.clone());
         self.running.push(Box::pin(async move {
             let result = if is_local {
-                coordinator.replica.records.merge(key, state, false).await
+                coordinator.replica.repair(key, state, false).await
             } else if let Some(to) = to {
                 let write = coordinator.cluster.peers.write(
                     &to,

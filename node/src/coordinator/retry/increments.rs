@@ -133,7 +133,7 @@ async fn plan(
         // This node's last increments may have been retried elsewhere. Their op IDs must meet those of the
         // retries before further increments evict them.
         RetryDecision::Apply if is_catching_up => {
-            let merge = records.merge(key.clone(), state, false);
+            let merge = coordinator.replica.repair(key.clone(), state, false);
             // The writer keeps its order, so the merge precedes the increment even after a timeout.
             let _ = tokio::time::timeout(deadline.remaining() / 4, merge).await;
             Ok(IncrementPlan::Apply)

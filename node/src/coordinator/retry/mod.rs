@@ -102,14 +102,14 @@ pub(super) async fn merge_majority(
     record: &mut KeyState,
     deadline: Deadline,
 ) -> bool {
-    let (records, key) = (&coordinator.replica.records, &command.key);
+    let key = &command.key;
     let primaries = coordinator.cluster.put_candidates(rings, key).primaries;
     if primaries.iter().all(|primary| primary.member != *rings.me()) {
         return false;
     }
     let (search, state) = search(coordinator, rings, key, None, Attempt::First, false, deadline).await;
     if record.merge(&state) && command.change.content().is_none() {
-        let merge = records.merge(key.clone(), state, false);
+        let merge = coordinator.replica.repair(key.clone(), state, false);
         // The writer keeps its order, so the merge precedes the update even after a timeout.
         if let Ok(Err(_)) = tokio::time::timeout(deadline.remaining() / 4, merge).await {
             return false;

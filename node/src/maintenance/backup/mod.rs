@@ -179,8 +179,7 @@ async fn copy_hint(
     let failed = || Status::unavailable(format!("failed to deliver a hint to {target}"));
     if target == rings.me() {
         return replica
-            .records
-            .merge(key, state, true)
+            .repair(key, state, true)
             .await
             .map(drop)
             .map_err(|_| failed());

@@ -49,7 +49,7 @@ pub(super) async fn drop_values(maintenance: &Maintenance) {
                 let is_lww = cluster.bucket(key.bucket()).conflict == Conflict::Lww;
                 let quiet_ms = garbage.quiet_ms(Some(record));
                 let change = gc::drop_expired_values(record, is_lww, wall_ms, quiet_ms, grace_ms)?;
-                Some(replica.records.merge(key.clone(), change, false))
+                Some(replica.repair(key.clone(), change, false))
             });
             let merge_count = join_all(merges).await.len();
             let bytes: usize = page.iter().map(|(_, record)| record.value_bytes()).sum();

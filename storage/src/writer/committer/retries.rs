@@ -63,16 +63,24 @@ impl Committer {
 
     /// Logs the receipts that come with a merged state.
     pub(super) fn log_merge(&self, key: &StorageKey, delta: &KeyState, source: MergeSource) {
-        if let MergeSource::Write(receipt) = source {
-            self.log(key, &[receipt]);
-        } else if matches!(source, MergeSource::Vote) {
-            for head in delta.heads() {
-                self.log(key, &head.confirmed);
+        match source {
+            MergeSource::Write(receipt) => self.log(key, &[receipt]),
+            MergeSource::Vote => {
+                for head in delta.heads() {
+                    self.log(key, &head.confirmed);
+                }
             }
+            MergeSource::Repair { now_ms } => {
+                self.log(key, &retry::receipts_of_recent_versions(delta, now_ms));
+            }
+            MergeSource::Other => {}
         }
     }
 
     pub(super) fn log(&self, key: &StorageKey, receipts: &[Receipt]) {
+        if receipts.is_empty() {
+            return;
+        }
         let (mut log, now_ms) = (self.shared.receipts.lock(), clock::monotonic_ms());
         for receipt in receipts {
             log.add(key.hash(), *receipt, now_ms);

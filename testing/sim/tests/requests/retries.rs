@@ -46,3 +46,47 @@ fn retry_is_replicated_although_the_node_with_the_receipt_withholds_its_record()
         assert_eq!(values(response.get_ref()), ["value"]);
     });
 }
+
+/// The only node that has logged the first attempt is unreachable during the retry.
+#[test]
+fn unmarked_retry_finds_an_attempt_that_a_get_has_repaired() {
+    let options = ClusterOptions {
+        configure: |config| config.background.exchange_interval_ms = 3_600_000,
+        ..ClusterOptions::new(3)
+    };
+    run(options, 1, |cluster| async move {
+        let attempt = PutRequest {
+            op_id: Bytes::from_static(&[1; 16]),
+            ..put("key", "first", 2)
+        };
+        let read = async |r| {
+            let request = GetRequest {
+                r: count(r),
+                ..get("key")
+            };
+            cluster.kv(0).get(request).await.map(tonic::Response::into_inner)
+        };
+        cluster.wait_settled().await;
+        for node in [0, 1] {
+            add_link_fault(id(2), id(node), LinkFault::Cut);
+        }
+        cluster.kv(2).put(attempt.clone()).await.unwrap_err();
+        for node in [0, 1] {
+            remove_link_fault(id(2), id(node), LinkFault::Cut);
+        }
+        wait_until("a get reaches all replicas", || async { read(3).await.is_ok() }).await;
+        cluster.kill(2);
+        wait_until("the get has repaired a replica", || async {
+            read(2).await.is_ok()
+        })
+        .await;
+
+        let overwrite = PutRequest {
+            context: read(2).await.unwrap().context,
+            ..put("key", "second", 2)
+        };
+        cluster.kv(0).put(overwrite).await.unwrap();
+        cluster.kv(1).put(attempt).await.unwrap();
+        assert_eq!(values(&read(2).await.unwrap()), ["second"]);
+    });
+}
