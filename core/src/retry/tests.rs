@@ -1,7 +1,7 @@
 use bytes::Bytes;
 
 use super::*;
-use crate::version::{Actor, Content, Head, Revision, Sibling, Stamp};
+use crate::version::{Actor, CONDITIONAL_INCARNATION, Content, Head, Revision, Seen, WriteId};
 
 mod data_types;
 
@@ -16,8 +16,12 @@ fn dot(incarnation: u64) -> Dot {
 }
 
 fn write(context: &[Dot], dot: Dot, value: &'static str) -> KeyState {
+    write_at(0, context, dot, value)
+}
+
+fn write_at(ms: u64, context: &[Dot], dot: Dot, value: &'static str) -> KeyState {
     let sibling = Sibling {
-        stamp: Stamp(0),
+        stamp: Stamp::from_ms(ms),
         expires_at_ms: None,
         op_id: Some([value.as_bytes()[0]; 16]),
         content: Content::Value(Bytes::from_static(value.as_bytes())),
@@ -246,14 +250,6 @@ fn late_attempt_does_not_bring_back_an_overwritten_value() {
 /// On a busy key, the late attempt's replica has also superseded versions that this replica has not received.
 #[test]
 fn late_attempt_of_a_busy_key_is_dropped_if_a_newer_version_outlives_it() {
-    let at = |ms, context: &[Dot], dot, value| {
-        let state = write(context, dot, value);
-        let sibling = Sibling {
-            stamp: Stamp::from_ms(ms),
-            ..state.siblings()[&dot].clone()
-        };
-        KeyState::from_write(&context.iter().copied().collect(), dot, sibling)
-    };
     let receipt = write(&[], dot(2), "x").siblings()[&dot(2)].write_id();
     let late = |stored: &KeyState, incoming: &KeyState| {
         let late = late_attempts(stored, incoming, |id, _| {
@@ -261,13 +257,13 @@ fn late_attempt_of_a_busy_key_is_dropped_if_a_newer_version_outlives_it() {
         });
         late.contains(&dot(1))
     };
-    let overwritten = at(20, &[dot(2)], dot(3), "y");
-    assert!(late(&overwritten, &at(10, &[dot(4)], dot(1), "x")));
-    assert!(!late(&overwritten, &at(30, &[dot(4)], dot(1), "x")));
+    let overwritten = write_at(20, &[dot(2)], dot(3), "y");
+    assert!(late(&overwritten, &write_at(10, &[dot(4)], dot(1), "x")));
+    assert!(!late(&overwritten, &write_at(30, &[dot(4)], dot(1), "x")));
     let mut revision = dot(3);
     revision.actor.incarnation = CONDITIONAL_INCARNATION;
-    let swapped = at(1, &[dot(2)], revision, "y");
-    assert!(late(&swapped, &at(30, &[dot(4)], dot(1), "x")));
+    let swapped = write_at(1, &[dot(2)], revision, "y");
+    assert!(late(&swapped, &write_at(30, &[dot(4)], dot(1), "x")));
 
     let backdated = Sibling {
         stamp: Stamp(0),
@@ -276,12 +272,12 @@ fn late_attempt_of_a_busy_key_is_dropped_if_a_newer_version_outlives_it() {
         content: Content::Tombstone,
     };
     let deleted = KeyState::from_write(&[dot(2)].into_iter().collect(), dot(3), backdated);
-    assert!(late(&deleted, &at(10, &[dot(4)], dot(1), "x")));
+    assert!(late(&deleted, &write_at(10, &[dot(4)], dot(1), "x")));
 
     // The attempt has replaced `dot(4)`, which may be the attempt of `y` that replaced `dot(2)`.
-    let mut successor = at(10, &[dot(2), dot(4)], dot(1), "x");
+    let mut successor = write_at(10, &[dot(2), dot(4)], dot(1), "x");
     assert!(!late(&overwritten, &successor));
-    successor.merge(&at(40, &[], dot(5), "z"));
+    successor.merge(&write_at(40, &[], dot(5), "z"));
     assert!(late(&overwritten, &successor));
 }
 
@@ -322,6 +318,21 @@ fn overwrite_of_one_stored_attempt_supersedes_the_other() {
 }
 
 #[test]
+fn first_attempt_is_dropped_if_it_arrives_together_with_the_overwrite_of_its_retry() {
+    let retry = write_at(20, &[], dot(2), "x");
+    let late = |attempt_ms, sibling_ms| {
+        let mut holder = write_at(attempt_ms, &[], dot(1), "x");
+        holder.merge(&write_at(sibling_ms, &[dot(2)], dot(3), "y"));
+        let late = late_attempts(&retry, &holder, |_, _| Some(dot(2)));
+        assert_eq!(late, late_attempts(&holder, &retry, |_, _| Some(dot(1))));
+        late
+    };
+    assert_eq!(late(10, 30), Seen::from_iter([dot(1)]));
+    // In both cases, the attempt may be the write that has replaced the other attempt.
+    assert_eq!([late(25, 30), late(10, 15)], [Seen::new(), Seen::new()]);
+}
+
+#[test]
 fn conditional_overwrite_of_one_stored_attempt_supersedes_the_other() {
     let retry = write(&[], dot(2), "x");
     let mut stored = write(&[], dot(1), "x");
@@ -347,15 +358,11 @@ fn conditional_overwrite_of_one_stored_attempt_supersedes_the_other() {
 #[test]
 fn repair_brings_the_receipts_of_versions_within_the_retry_window() {
     let written_ms = 10 * RETRY_WINDOW_MS;
-    let sibling = Sibling {
-        stamp: Stamp::from_ms(written_ms),
-        ..write(&[], dot(1), "x").siblings()[&dot(1)].clone()
-    };
+    let state = write_at(written_ms, &[], dot(1), "x");
     let receipt = Receipt {
-        id: sibling.write_id().unwrap(),
+        id: state.siblings()[&dot(1)].write_id().unwrap(),
         dot: Some(dot(1)),
     };
-    let state = KeyState::from_write(&Seen::new(), dot(1), sibling);
     let receipts = |now_ms| receipts_of_recent_versions(&state, now_ms);
     assert_eq!(receipts(written_ms + RETRY_WINDOW_MS - 1), [receipt]);
     assert_eq!(receipts(written_ms + RETRY_WINDOW_MS), []);
