@@ -44,6 +44,7 @@ pub(super) struct RoundDriver<'a> {
 #[derive(Default)]
 pub(super) struct ProposalProgress {
     notification: PendingNotification,
+    is_sent: bool,
     /// True once a majority has voted for the proposal.
     is_chosen: bool,
     is_stored_locally: bool,
@@ -91,6 +92,7 @@ impl RoundDriver<'_> {
         proposal: &KeyState,
         quorum: Option<Quorum>,
     ) -> Result<(), RoundFailure> {
+        self.proposal.is_sent = true;
         self.proposal.notification = self.coordinator.cluster.regions.begin_write();
         let mut effect = self.machine.step(RoundEvent::Propose(quorum));
         loop {
@@ -179,9 +181,16 @@ impl Drop for RoundDriver<'_> {
         }
         let mut running = std::mem::replace(&mut self.running, SmallTaskSet::new());
         let (operation, me) = (Arc::clone(&self.operation), self.rings.me().clone());
+        let timeout = self.timeout;
         tokio::spawn(async move {
-            while let Some(event) = running.next().await {
-                proposal.on_event(&me, &event);
+            if proposal.is_sent {
+                while let Some(event) = running.next().await {
+                    proposal.on_event(&me, &event);
+                }
+            } else {
+                // The local read has no timeout, so a hung disk would keep a task for every round.
+                let reads = async { while running.next().await.is_some() {} };
+                let _ = Box::pin(tokio::time::timeout(2 * timeout, reads)).await;
             }
             drop(operation);
             notify_regions(proposal);
