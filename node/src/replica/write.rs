@@ -54,7 +54,7 @@ impl LocalReplica {
         }
         let safety_hint = self.safety_hint(&delta);
         let writer = &self.records.writer;
-        let source = receipt.map_or_else(|| self.repair_source(), MergeSource::Write);
+        let source = receipt.map_or_else(|| self.repair_source(&delta), MergeSource::Write);
         let pending = writer.submit_overwrite(key, delta, source, replaced, sync)?;
         let _timers = (
             timeline::wait_for(WaitCause::Disk),
@@ -75,13 +75,8 @@ impl LocalReplica {
         sync: bool,
     ) -> Result<Ack, ReplicaFailure> {
         let hash = key.hash();
-        let writer = &self.records.writer;
-        let merge = async {
-            writer
-                .submit_merge(key, state, self.repair_source(), sync)?
-                .wait()
-                .await
-        };
+        let (writer, source) = (&self.records.writer, self.repair_source(&state));
+        let merge = async { writer.submit_merge(key, state, source, sync)?.wait().await };
         match merge.await {
             Ok(Committed { durable }) => Ok(Ack { durable }),
             Err(error) => {
@@ -94,7 +89,16 @@ impl LocalReplica {
         }
     }
 
-    fn repair_source(&self) -> MergeSource {
+    fn repair_source(&self, state: &KeyState) -> MergeSource {
+        // Spares writes without an op ID the clock's lock.
+        if state
+            .base()
+            .siblings()
+            .values()
+            .all(|version| version.op_id.is_none())
+        {
+            return MergeSource::Other;
+        }
         let now_ms = self.cluster.clock.now_ms();
         MergeSource::Repair { now_ms }
     }

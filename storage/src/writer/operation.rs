@@ -67,10 +67,9 @@ pub enum MergeSource {
     Write(Receipt),
     /// A proposal of a conditional operation. Its head carries confirmed receipts.
     Vote,
-    /// A repair, a hint or a write without an op ID, at the cluster's time `now_ms`. Its recent versions get
-    /// receipts.
+    /// A repair or a hint, at the cluster's time `now_ms`. Its recent versions get receipts.
     Repair { now_ms: u64 },
-    /// A state that implies no receipts, such as a restored record.
+    /// A state that implies no receipts, such as a restored record or a write without an op ID.
     Other,
 }
 
