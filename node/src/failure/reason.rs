@@ -33,6 +33,7 @@ pub(crate) enum Reason {
     /// DEADLINE_EXCEEDED: this node stalled past the deadline, and the outcome of the request is unknown.
     DeadlineExceeded,
     /// UNAVAILABLE: a retry is older than the receipts that would show whether an earlier attempt was applied.
+    /// Read the key to find out.
     OutcomeUnknown,
     /// RESOURCE_EXHAUSTED: the put would add a sibling to a key that has too many.
     TooManySiblings,
@@ -106,7 +107,7 @@ pub(crate) enum Reason {
     Storage,
     /// DATA_LOSS: the local copy failed its checksum.
     CorruptRecord,
-    /// INTERNAL, or the code that a peer has sent: the failure has no known reason.
+    /// INTERNAL: the failure has no known reason. A peer's failure keeps the peer's code.
     Unknown,
 }
 
