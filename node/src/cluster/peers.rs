@@ -20,6 +20,7 @@ use dynamo_clock as clock;
 use dynamo_core::{
     coordinator::{FailureKind, ReplicaFailure},
     membership::{FailureDetector, NoResponse},
+    mutant,
     types::MemberId,
 };
 use dynamo_mux::{
@@ -31,7 +32,6 @@ use dynamo_proto::peer::{
     ScanResponse, peer_client::PeerClient, replica_request::Request as RequestKind,
     replica_response::Response as ResponseKind,
 };
-use futures::TryFutureExt as _;
 use hyper_util::rt::TokioIo;
 use parking_lot::Mutex;
 use tonic::{
@@ -572,9 +572,14 @@ impl Peers {
 
     fn client(&self, address: &str, timeout: Duration, dial: Dial) -> Result<PeerClient<Channel>, Status> {
         let endpoint = Endpoint::from_shared(format!("http://{address}"))
-            .map_err(|error| Status::unavailable(format!("invalid address {address:?}: {error}")))?
-            .connect_timeout(timeout);
-        let connector = service_fn(move |_| dial().map_ok(TokioIo::new));
+            .map_err(|error| Status::unavailable(format!("invalid address {address:?}: {error}")))?;
+        // tonic 0.14 reports only the connector's errors as `ConnectError`, which proves that a request was not
+        // sent. Its own `connect_timeout` wraps the connector (`Endpoint::connect_with_connector_lazy`).
+        mutant!("ConnectTimeoutCountsAsSent", let endpoint = endpoint.connect_timeout(timeout / 2));
+        let connector = service_fn(move |_| {
+            let connecting = tokio::time::timeout(timeout, dial());
+            async { io::Result::Ok(TokioIo::new(connecting.await??)) }
+        });
         Ok(PeerClient::new(endpoint.connect_with_connector_lazy(connector))
             .max_decoding_message_size(self.message_bytes_max)
             .max_encoding_message_size(self.message_bytes_max))

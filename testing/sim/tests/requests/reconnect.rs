@@ -190,3 +190,19 @@ fn peers_switch_to_a_replacement_while_the_old_process_runs() {
         assert_eq!(after.incarnation_generation, before.incarnation_generation);
     });
 }
+
+/// A deleted pod closes its connections, and its address then drops new ones.
+#[test]
+fn write_goes_to_the_next_primary_if_connecting_to_the_first_times_out() {
+    run(ClusterOptions::new(4), 1, async |cluster| {
+        cluster.wait_settled().await;
+        let key = cluster.find_key(|primaries| !primaries.contains(&0)).await;
+        let first = cluster.primaries(&key).await[0];
+        cluster.kv(0).put(put(&key, "before", 2)).await.unwrap();
+
+        cluster.kill(first);
+        sleep(Duration::from_millis(20)).await;
+        add_link_fault(id(0), id(first), Cut);
+        cluster.kv(0).put(put(&key, "after", 2)).await.unwrap();
+    });
+}
