@@ -272,8 +272,13 @@ impl<'a> RunningOperation<'a> {
         ballot: Ballot,
         failure: RoundFailure,
     ) -> Result<(), Failure> {
-        let remaining_ms = self.deadline.remaining().as_millis() as u64;
-        match self.retries.on_round_failed(failure, remaining_ms) {
+        let mut patience = self.deadline.remaining();
+        if self.origin == Origin::Peer {
+            // A node whose disk hangs cannot adopt a new ring, so the sender needs time for another coordinator.
+            let peer_timeout = self.coordinator.cluster.peers.call_timeout();
+            patience = patience.min(peer_timeout.saturating_sub(self.started.elapsed()));
+        }
+        match self.retries.on_round_failed(failure, patience.as_millis() as u64) {
             AfterRound::Retry => {}
             AfterRound::RaiseBallot(round) => {
                 let (now_ms, random) = (clock::monotonic_ms(), clock::random_u64());

@@ -15,8 +15,9 @@ use super::support::{run_and_check, sim_command};
 /// No feature selects watched expiries or records that change their owners, so other seeds may have none.
 const SEED_WITH_EXPIRIES_AND_HANDOFFS: u64 = 50_780;
 /// A zone outage while two replicas of a key move, a corrupt record in a partition that was handed off, a write
-/// that a node forwards after a pause of over a minute, and conditional writes at a hung disk that lacks the new ring.
-const RARE_FAULT_MODEL_SEEDS: [u64; 4] = [2418, 4034, 5008, 8560];
+/// that a node forwards after a pause of over a minute, and conditional writes at a node whose hung disk keeps it
+/// from adopting a new ring (twice).
+const RARE_FAULT_MODEL_SEEDS: [u64; 5] = [2418, 4034, 5008, 8560, 10_471];
 
 /// Runs a job in which no invariant may be violated. `flags` reproduce the job with `dynamo-sim`.
 fn check_job(job: &Job, flags: &str) -> Stats {
