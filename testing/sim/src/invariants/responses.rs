@@ -92,10 +92,23 @@ pub fn check_get(oracle: &mut Oracle, key: KeyIx, get_result: &GetResult, guaran
 /// if a write in `guaranteed` has superseded the write `number`, and no reply involved reported a sloppy quorum.
 pub fn has_returned(oracle: &Oracle, key: KeyIx, number: u32, guaranteed: &Seen) -> bool {
     let (ledger, entry) = (&oracle.ledger, &oracle.ledger.keys[key]);
+    let writes_in = |seen: &Seen| -> Vec<&LedgerWrite> {
+        let dots = entry.dots.iter().filter(|(dot, _)| seen.contains(dot));
+        dots.map(|(_, write)| ledger.write(*write)).collect()
+    };
+    // A write's past includes what the earlier writes have learned from sloppy replies.
+    let strict_past = |write: &LedgerWrite| {
+        let sloppy = writes_in(&write.past)
+            .into_iter()
+            .filter(|earlier| earlier.has_sloppy_past);
+        sloppy.fold(write.past.clone(), |past, earlier| past.without(&earlier.past))
+    };
     let is_superseded = || {
-        let later = entry.dots.iter().filter(|(dot, _)| guaranteed.contains(dot));
-        let mut later = later.map(|(_, later)| ledger.write(*later));
-        later.any(|later| !later.has_sloppy_past && ledger.is_covered_by(number, &later.past))
+        writes_in(guaranteed).into_iter().any(|later| {
+            !later.has_sloppy_past
+                && ledger.is_covered_by(number, &later.past)
+                && ledger.is_covered_by(number, &strict_past(later))
+        })
     };
     let is_sloppy = |write: &LedgerWrite| {
         write.status == WriteStatus::Acked && !ledger.is_covered_by(number, &entry.guaranteed[write.region])
