@@ -6,7 +6,7 @@ pub(crate) mod convert;
 
 pub(crate) mod data_types;
 
-mod old_import;
+pub(crate) mod old_import;
 
 pub(crate) mod replica;
 pub(crate) mod reply_size;

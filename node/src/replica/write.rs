@@ -20,6 +20,7 @@ use dynamo_storage::{
 };
 
 use crate::{
+    messages::old_import::is_from_old_import,
     replica::LocalReplica,
     telemetry::timeline::{self, WaitCause},
 };
@@ -54,7 +55,7 @@ impl LocalReplica {
         }
         let safety_hint = self.safety_hint(&delta);
         let writer = &self.records.writer;
-        let source = receipt.map_or_else(|| self.repair_source(&delta), MergeSource::Write);
+        let source = receipt.map_or_else(|| self.repair_source(key, &delta), MergeSource::Write);
         let pending = writer.submit_overwrite(key, delta, source, replaced, sync)?;
         let _timers = (
             timeline::wait_for(WaitCause::Disk),
@@ -75,7 +76,7 @@ impl LocalReplica {
         sync: bool,
     ) -> Result<Ack, ReplicaFailure> {
         let hash = key.hash();
-        let (writer, source) = (&self.records.writer, self.repair_source(&state));
+        let (writer, source) = (&self.records.writer, self.repair_source(&key, &state));
         let merge = async { writer.submit_merge(key, state, source, sync)?.wait().await };
         match merge.await {
             Ok(Committed { durable }) => Ok(Ack { durable }),
@@ -89,13 +90,11 @@ impl LocalReplica {
         }
     }
 
-    fn repair_source(&self, state: &KeyState) -> MergeSource {
+    fn repair_source(&self, key: &DataKey, state: &KeyState) -> MergeSource {
+        let versions = || state.base().siblings().values();
         // Spares writes without an op ID the clock's lock.
-        if state
-            .base()
-            .siblings()
-            .values()
-            .all(|version| version.op_id.is_none())
+        if versions().all(|version| version.op_id.is_none())
+            || versions().any(|version| is_from_old_import(key, version))
         {
             return MergeSource::Other;
         }

@@ -10,7 +10,7 @@ use tonic::{Code, Status};
 
 use crate::{
     conditional::{deletion, expect_written, put_if, put_with_op_id, read, set_policy},
-    harness::{Cluster, ClusterSpec, count, no_repair, put, reason_of, values},
+    harness::{Cluster, ClusterSpec, count, get, no_repair, put, reason_of, values},
 };
 
 #[expect(clippy::unnecessary_wraps, reason = "the field is optional")]
@@ -191,23 +191,35 @@ async fn node_that_cannot_tell_reports_unknown_and_writes_nothing() {
 #[tokio::test(flavor = "multi_thread")]
 async fn released_import_restores_a_deleted_key_and_adds_no_duplicate() {
     let cluster = Cluster::start(ClusterSpec::new(3, 0)).await;
-    for (key, expires_at_ms, op_id) in [
-        ("plain", 0, 0xcaa8_2e30_63d3_c6d9_5581_fe43_50a5_2fcf_u128),
-        ("expiring", 1 << 50, 0x0f1c_8f4b_7a92_0520_c58d_05af_7ea9_6c8b),
+    for (bucket, key, expires_at_ms, op_id) in [
+        ("shop", "plain", 0, 0xcaa8_2e30_63d3_c6d9_5581_fe43_50a5_2fcf_u128),
+        (
+            "shop",
+            "expiring",
+            1 << 50,
+            0x0f1c_8f4b_7a92_0520_c58d_05af_7ea9_6c8b,
+        ),
+        ("", "plain", 0, 0xabaa_aa2a_1af7_f8e1_f1f6_03d6_9118_eada),
     ] {
         let import = v1::PutRequest {
             op_id: op_id.to_be_bytes().to_vec().into(),
             expires_at_ms,
-            ..put_with_op_id("shop", key, "milk", &Bytes::new())
+            w: count(3),
+            ..put_with_op_id(bucket, key, "milk", &Bytes::new())
         };
         for index in 0..3 {
             cluster.put_ok(index, import.clone()).await;
             cluster.put_ok(index, import.clone()).await;
-            let found = read(&cluster, "shop", key).await;
-            assert_eq!(values(&found), ["milk"], "{key}, import {index}");
+            let get = v1::GetRequest {
+                bucket: bucket.into(),
+                r: count(3),
+                ..get(key)
+            };
+            let found = cluster.kv(0).get(get).await.unwrap().into_inner();
+            assert_eq!(values(&found), ["milk"], "{bucket}/{key}, import {index}");
             let delete = v1::DeleteRequest {
                 w: count(3),
-                ..deletion("shop", key, &found.context)
+                ..deletion(bucket, key, &found.context)
             };
             cluster.kv(index).delete(delete).await.unwrap();
         }
