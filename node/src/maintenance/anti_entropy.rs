@@ -7,6 +7,7 @@ use std::sync::{
 
 use bytes::Bytes;
 use dynamo_core::{
+    admission::Pace,
     anti_entropy::{
         Exchange, ExchangeEffect, ExchangeEvent, ExchangeMode, ExchangeReport, KeyPage, KeySummary,
         MerkleTree, PullResult, PushResult, has_changes_for, record_hash,
@@ -222,11 +223,15 @@ impl ExchangeContext {
         let request = peer::FetchRequest {
             header: Some(self.to.header()),
             keys,
+            bulk: self.task.pace() == Pace::Bulk,
         };
         let response = match self.maintenance.cluster.peers.fetch(&self.to, request).await {
             Ok(response) => response,
             Err(error) => return self.on_call_failed("fetching records", &error),
         };
+        if response.congested {
+            self.maintenance.throttle.on_source_congested();
+        }
         let mut bytes = 0;
         // Merge concurrently, so that the writer syncs the records in one group commit.
         let merges = positions

@@ -322,6 +322,7 @@ async fn anti_entropy_fetch_skips_a_record_that_is_already_identical() {
                 known,
                 known_hash,
             }],
+            bulk: false,
         };
         let mut response = peer.fetch(request).await.unwrap().into_inner();
         response.fetched.pop().unwrap().result.unwrap()

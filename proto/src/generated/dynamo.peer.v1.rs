@@ -824,6 +824,9 @@ pub struct FetchRequest {
     /// At most 256.
     #[prost(message, repeated, tag = "2")]
     pub keys: ::prost::alloc::vec::Vec<FetchKey>,
+    /// True if the request is part of bulk work, such as a copy to a new region.
+    #[prost(bool, tag = "3")]
+    pub bulk: bool,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct FetchKey {
@@ -848,6 +851,9 @@ pub struct FetchResponse {
     /// True if the node's store may have been rolled back, so that its records must not leave the region.
     #[prost(bool, tag = "3")]
     pub may_be_stale: bool,
+    /// As in PageResponse. Set only for a `bulk` request.
+    #[prost(bool, tag = "4")]
+    pub congested: bool,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct Fetched {

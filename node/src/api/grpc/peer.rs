@@ -333,7 +333,7 @@ impl Peer for PeerService {
         let header = request.header.take();
         self.serve_data(
             header.as_ref(),
-            anti_entropy::responder::fetch(&self.api.replica, request),
+            anti_entropy::responder::fetch(&self.api.maintenance, request),
         )
         .await
     }

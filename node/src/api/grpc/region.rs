@@ -57,7 +57,7 @@ impl RegionService {
                 ResponseStep::SourceReport(source_report::collect(replica, remote.names.own()).await?)
             }
             RequestStep::Fetch(request) => {
-                let mut fetched = relay::fetch(replica, member, request).await?;
+                let mut fetched = relay::fetch(&self.api.maintenance, member, request).await?;
                 response.patched =
                     encoding::make_patches(&replica.cluster.regions, patch_bases, &mut fetched);
                 ResponseStep::Fetch(fetched)

@@ -142,7 +142,11 @@ pub(crate) async fn compare(
 }
 
 /// Returns the requested records that contain versions the requester lacks, as many as fit in one message.
-pub(crate) async fn fetch(replica: &LocalReplica, request: FetchRequest) -> Result<FetchResponse, Failure> {
+pub(crate) async fn fetch(
+    maintenance: &Maintenance,
+    request: FetchRequest,
+) -> Result<FetchResponse, Failure> {
+    let replica = &maintenance.replica;
     check_count("keys", request.keys.len(), RECORDS_PER_TRANSFER)?;
     let mut response = FetchResponse {
         may_be_stale: !replica.permits(Use::Participate),
@@ -173,6 +177,7 @@ pub(crate) async fn fetch(replica: &LocalReplica, request: FetchRequest) -> Resu
         }
         response.fetched.push(Fetched { result });
     }
+    response.congested = request.bulk && maintenance.throttle.on_bulk_served(bytes as u64);
     Ok(response)
 }
 

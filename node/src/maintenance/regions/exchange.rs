@@ -302,7 +302,10 @@ impl RegionExchange<'_> {
                 .map_err(|error| error.to_string())?;
             keys.push(anti_entropy::fetch_key(position, known));
         }
-        let pulled = pull(replica, self.link, slot, &self.member, &keys).await?;
+        let pulled = pull(replica, self.link, slot, &self.member, &keys, Pace::Bulk).await?;
+        if pulled.is_source_congested {
+            throttle.on_source_congested();
+        }
         throttle
             .acquire_at(Pace::Bulk, Task::Exchange, 0, pulled.bytes)
             .await;

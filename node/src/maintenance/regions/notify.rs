@@ -9,6 +9,7 @@ use std::{
 
 use dynamo_clock as clock;
 use dynamo_core::{
+    admission::Pace,
     anti_entropy::PullResult,
     regions::{Delivery, NOTIFIED_KEYS_MAX, NotificationBatch, QueuedKey, RegionProfile},
     types::MemberId,
@@ -245,7 +246,7 @@ async fn pull_missing(
         ..FetchKey::default()
     };
     let keys: Vec<FetchKey> = missing.iter().map(to_fetch).collect();
-    let pulled = pull(&maintenance.replica, link, slot, member, &keys).await?;
+    let pulled = pull(&maintenance.replica, link, slot, member, &keys, Pace::Routine).await?;
     Ok(NotifiedPage {
         is_incomplete: pulled.results.contains(&PullResult::Failed),
         fetched_count: pulled.results.len(),

@@ -7,7 +7,7 @@ use std::{
 };
 
 use dynamo_clock as clock;
-use dynamo_core::{anti_entropy::PullResult, mutant, types::MemberId};
+use dynamo_core::{admission::Pace, anti_entropy::PullResult, mutant, types::MemberId};
 use dynamo_proto::peer::{FetchKey, FetchRequest, StoreRequest, StoredState, fetched::Result as FetchResult};
 use dynamo_storage::DataKey;
 use futures::future::join_all;
@@ -28,6 +28,8 @@ pub(super) struct PulledRecords {
     pub(super) results: Vec<PullResult>,
     /// True if the source may have lost writes.
     pub(super) is_source_suspect: bool,
+    /// True if bulk work is delaying the source's clients.
+    pub(super) is_source_congested: bool,
     pub(super) bytes: u64,
 }
 
@@ -40,11 +42,13 @@ pub(super) async fn pull(
     slot: FetchSlot<'_>,
     member: &str,
     keys: &[FetchKey],
+    pace: Pace,
 ) -> Result<PulledRecords, String> {
     let requested_ms = clock::monotonic_ms();
     let request = Request::Fetch(FetchRequest {
         header: None,
         keys: keys.to_vec(),
+        bulk: pace == Pace::Bulk,
     });
     let bases = FetchBases::find(&replica.cluster.regions, link.id, keys);
     let reply = send_with_bases(replica, link, member, request, bases.digests()).await;
@@ -103,6 +107,7 @@ pub(super) async fn pull(
     Ok(PulledRecords {
         results,
         is_source_suspect: response.suspect,
+        is_source_congested: response.congested,
         bytes,
     })
 }

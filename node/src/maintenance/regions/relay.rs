@@ -12,7 +12,7 @@ use crate::{
         peers::{CallError, Destination},
     },
     failure::{Failure, Reason},
-    maintenance::{anti_entropy::responder, gc::unmark},
+    maintenance::{Maintenance, anti_entropy::responder, gc::unmark},
     replica::LocalReplica,
 };
 
@@ -94,10 +94,11 @@ pub(crate) async fn tree_keys(
 /// # Errors
 /// If the member is not a primary of all keys, may be stale, or does not respond.
 pub(crate) async fn fetch(
-    replica: &LocalReplica,
+    maintenance: &Maintenance,
     member: &str,
     mut request: FetchRequest,
 ) -> Result<FetchResponse, Failure> {
+    let replica = &maintenance.replica;
     let rings = replica.confirmed_rings()?;
     let id = MemberId::new(member).map_err(|error| Failure::invalid(error.to_string()))?;
     for key in &request.keys {
@@ -108,7 +109,7 @@ pub(crate) async fn fetch(
         }
     }
     let response = match destination(replica, &rings, &id)? {
-        None => responder::fetch(replica, request).await?,
+        None => responder::fetch(maintenance, request).await?,
         Some(to) => {
             request.header = Some(to.header());
             replica

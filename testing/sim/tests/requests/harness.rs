@@ -37,7 +37,7 @@ mod messages;
 
 pub(crate) use messages::{count, detail, get, reason_of, values};
 
-const CLUSTER_ID: [u8; 16] = [7; 16];
+pub(crate) const CLUSTER_ID: [u8; 16] = [7; 16];
 /// Simulated time within which a condition must become true.
 const DEADLINE: Duration = Duration::from_secs(30);
 /// Simulated time after which a run is considered stuck.

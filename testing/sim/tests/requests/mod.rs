@@ -6,6 +6,8 @@ mod ageing;
 
 mod buckets;
 
+mod bulk_sources;
+
 mod cancellation;
 
 mod clocks;
