@@ -11,6 +11,7 @@ from types import ModuleType
 from typing import TypeVar
 
 from . import etcd
+from .background import KINDS
 from .cases import clients, etcd_conditional, faults, large_members, load_curve, rebuild, restart, tenants, ycsb, zones
 from .cases.large_members import STEPS
 from .load import LANGUAGES, OPERATIONS
@@ -193,9 +194,10 @@ def _add_rebuild_flags(case: ArgumentParser) -> None:
     case.set_defaults(keys=700_000, partitions=16, secs=10)
     case.add_argument("--systems", type=_subset(rebuild.SYSTEMS), default="dynamo,cassandra", help="systems")
     case.add_argument("--loads", type=_subset(rebuild.LOADS), default=",".join(rebuild.LOADS), help="Dynamo's clients")
-    case.add_argument("--rounds", type=_count, default=3, help="replacements per system and load")
+    case.add_argument("--work", type=_subset(list(KINDS)), default="replace", help=f"Dynamo's, of {','.join(KINDS)}")
+    case.add_argument("--rounds", type=_count, default=3, help="repetitions per system, work and load")
     case.add_argument("--ttl", action="store_true", help="give all of Dynamo's records a TTL")
-    case.add_argument("--baseline-secs", type=_seconds, default=50, help="unmeasured load before each replacement")
+    case.add_argument("--baseline-secs", type=_seconds, default=50, help="unmeasured load before the work")
 
 
 def _add_load_flags(case: ArgumentParser) -> None:

@@ -1,4 +1,4 @@
-"""The speed of replacing a member, with and without client load, compared with `cp` and Cassandra."""
+"""The speed of a replacement and other bulk work, with and without client load, compared with `cp` and Cassandra."""
 
 from __future__ import annotations
 
@@ -10,6 +10,7 @@ from contextlib import ExitStack
 from dataclasses import replace
 from pathlib import Path
 
+from ..background import KINDS
 from ..cassandra import Cassandra
 from ..cost import wait_until_quiet
 from ..dataset import SETTLE_CHECKS, Dataset, Transfer, insert
@@ -26,10 +27,10 @@ JOB_S = 1
 
 
 def run(flags: Namespace, report: Report) -> None:
-    """Loads each system in turn, and replaces one of its members per round and load."""
+    """Loads each system in turn, and performs each kind of work once per round and load."""
     report.table(
         f"{flags.keys:,} records of {flags.value_bytes} bytes",
-        *("system", "client load", "seconds", "MB per second", "CPU per GB, s"),
+        *("system", "work", "client load", "seconds", "MB per second", "CPU per GB, s"),
         *("operations per second before", "during", "p99 before, ms", "during"),
     )
     for system in flags.systems:
@@ -43,13 +44,14 @@ def _measure_dynamo(flags: Namespace, report: Report, stack: ExitStack) -> None:
         dataset.set_bucket("--ttl=1d")
     insert(dataset.program, flags, 0, flags.keys)
     dataset.settle()
-    report.row("cp and sync", "none", None, dataset.copy_mb_per_s(), *[None] * 5)
-    for load, _ in itertools.product(flags.loads, range(flags.rounds)):
+    report.row("cp and sync", "", "none", None, dataset.copy_mb_per_s(), *[None] * 5)
+    for kind, load, _ in itertools.product(flags.work, flags.loads, range(flags.rounds)):
+        dataset.connect()
+        work = KINDS[kind](dataset, flags)
         dataset.settle()
         if load == "none":
-            _add_row(report, "dynamo", load, dataset.replace(), [None] * 4)
+            _add_row(report, ("dynamo", kind, load), work(), [None] * 4)
             continue
-        dataset.connect()
         job = dataset.job(*flags.operations, seconds=flags.secs)
         if load == "moderate":
             result = dataset.run(replace(job, seconds=flags.secs / 4))
@@ -59,13 +61,13 @@ def _measure_dynamo(flags: Namespace, report: Report, stack: ExitStack) -> None:
         before = [dataset.run(replace(job, first=job.first + (1 << 40)))]
         during: list[Result] = []
         with ThreadPoolExecutor(1) as pool:
-            transfer = pool.submit(dataset.replace)
+            transfer = pool.submit(work)
             while not during or not transfer.done():
                 during.append(dataset.run(_next_job(dataset, job)))
         for result in (*before, *during):
             report.count_failures(load, result.failed, result.first_error)
         figures = itertools.chain(*zip(_client_figures(before), _client_figures(during), strict=True))
-        _add_row(report, "dynamo", load, transfer.result(), list(figures))
+        _add_row(report, ("dynamo", kind, load), transfer.result(), list(figures))
 
 
 def _next_job(dataset: Dataset, job: YcsbJob) -> YcsbJob:
@@ -84,10 +86,11 @@ def _measure_cassandra(flags: Namespace, report: Report, stack: ExitStack) -> No
         insert(program, flags, 0, flags.keys)
     for _ in range(flags.rounds):
         wait_until_quiet(servers.pids, QUIET_CORES * len(servers.pids), SETTLE_CHECKS, flags.settle_secs)
-        _add_row(report, "cassandra", "none", Transfer(*servers.replace_last()), [None] * 4)
+        _add_row(report, ("cassandra", "replace", "none"), Transfer(*servers.replace_last()), [None] * 4)
 
 
-def _add_row(report: Report, system: str, load: str, transfer: Transfer, clients: list[Cell]) -> None:
-    report.record("transfers", system=system, load=load, **vars(transfer), clients=clients)
+def _add_row(report: Report, labels: tuple[str, str, str], transfer: Transfer, clients: list[Cell]) -> None:
+    system, work, load = labels
+    report.record("transfers", system=system, work=work, load=load, **vars(transfer), clients=clients)
     cpu_per_gb = transfer.cpu_s_per_gb if load == "none" else None
-    report.row(system, load, transfer.seconds, transfer.mb_per_s, cpu_per_gb, *clients)
+    report.row(*labels, transfer.seconds, transfer.mb_per_s, cpu_per_gb, *clients)

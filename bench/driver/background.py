@@ -1,0 +1,85 @@
+"""The kinds of bulk work that run beside client requests."""
+
+from __future__ import annotations
+
+import shutil
+import signal
+import time
+from argparse import Namespace
+from collections.abc import Callable
+
+from .dataset import PROGRESS_POLL_S, Dataset, Transfer, insert, stopwatch
+from .members import OPERATION_TIMEOUT_S, START_TIMEOUT_S, wait_until
+from .testbed import BUCKET
+from .usage import disk_mib
+
+# Performs the measured part of the work.
+Work = Callable[[], Transfer]
+# The share of the records that a stopped member misses.
+HINTED_SHARE = 0.25
+# Selects a twentieth of the keys, which end in a 64-bit hash of 20 digits.
+RESTORED_PREFIX = "user00"
+
+
+def _replace(dataset: Dataset, _: Namespace) -> Work:
+    return dataset.replace
+
+
+def _back_up(dataset: Dataset, _: Namespace) -> Work:
+    destination = dataset.directory / "backups"
+    shutil.rmtree(destination, ignore_errors=True)
+
+    def work() -> Transfer:
+        with stopwatch(dataset.members) as elapsed:
+            dataset.first.control("backup", "create", str(destination))
+        return Transfer(disk_mib(destination) * 2**20 / 1e6, elapsed.seconds, elapsed.cpu_s)
+
+    return work
+
+
+def _restore_bucket(dataset: Dataset, flags: Namespace) -> Work:
+    source = dataset.directory / "restored"
+    if not source.exists():
+        dataset.first.control("backup", "create", str(source))
+    selection = [f"--only={BUCKET}", f"--prefix={RESTORED_PREFIX}", f"--into=copy-{time.monotonic_ns()}"]
+
+    def work() -> Transfer:
+        with stopwatch(dataset.members) as elapsed:
+            summary = dataset.first.control("backup", "restore", f"{source}/latest", *selection)
+        return Transfer(summary["restored"] * flags.value_bytes / 1e6, elapsed.seconds, elapsed.cpu_s)
+
+    return work
+
+
+def _deliver_hints(dataset: Dataset, flags: Namespace) -> Work:
+    *holders, owner = dataset.members.all
+    for holder in holders:
+        holder.control("tasks", "pause", "hints")
+    owner.stop(signal.SIGTERM)
+    insert(dataset.program, flags, 0, int(dataset.records * HINTED_SHARE))
+    owner.start()
+    owner.wait_for("readyz")
+
+    def pending_bytes() -> float:
+        return sum(holder.metric("dynamo_hints_bytes") for holder in holders)
+
+    wait_until("the hints are counted", lambda: pending_bytes() > 0, START_TIMEOUT_S)
+    megabytes = pending_bytes() / 1e6
+
+    def work() -> Transfer:
+        with stopwatch(dataset.members) as elapsed:
+            for holder in holders:
+                holder.control("tasks", "resume", "hints")
+            wait_until("the hints are delivered", lambda: pending_bytes() == 0, OPERATION_TIMEOUT_S, PROGRESS_POLL_S)
+        return Transfer(megabytes, elapsed.seconds, elapsed.cpu_s)
+
+    return work
+
+
+# Each function does the unmeasured preparation, and returns the work.
+KINDS: dict[str, Callable[[Dataset, Namespace], Work]] = {
+    "replace": _replace,
+    "backup": _back_up,
+    "bucket-restore": _restore_bucket,
+    "hints": _deliver_hints,
+}
