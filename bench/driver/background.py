@@ -17,7 +17,7 @@ from .usage import disk_mib
 Work = Callable[[], Transfer]
 # The share of the records that a stopped member misses.
 HINTED_SHARE = 0.25
-# Selects a twentieth of the keys, which end in a 64-bit hash of 20 digits.
+# Selects about a tenth of the keys, which end in a hash of 20 digits.
 RESTORED_PREFIX = "user00"
 
 
