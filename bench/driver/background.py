@@ -1,4 +1,4 @@
-"""The kinds of bulk work that run beside client requests."""
+"""The background operations that the case `rebuild` measures."""
 
 from __future__ import annotations
 
@@ -11,7 +11,6 @@ from collections.abc import Callable
 from .dataset import PROGRESS_POLL_S, Dataset, Transfer, insert, stopwatch
 from .members import OPERATION_TIMEOUT_S, START_TIMEOUT_S, wait_until
 from .testbed import BUCKET
-from .usage import disk_mib
 
 # Performs the measured part of the work.
 Work = Callable[[], Transfer]
@@ -28,19 +27,13 @@ def _replace(dataset: Dataset, _: Namespace) -> Work:
 def _back_up(dataset: Dataset, _: Namespace) -> Work:
     destination = dataset.directory / "backups"
     shutil.rmtree(destination, ignore_errors=True)
-
-    def work() -> Transfer:
-        with stopwatch(dataset.members) as elapsed:
-            dataset.first.control("backup", "create", str(destination))
-        return Transfer(disk_mib(destination) * 2**20 / 1e6, elapsed.seconds, elapsed.cpu_s)
-
-    return work
+    return lambda: dataset.back_up(destination)
 
 
 def _restore_bucket(dataset: Dataset, flags: Namespace) -> Work:
     source = dataset.directory / "restored"
     if not source.exists():
-        dataset.first.control("backup", "create", str(source))
+        dataset.back_up(source)
     selection = [f"--only={BUCKET}", f"--prefix={RESTORED_PREFIX}", f"--into=copy-{time.monotonic_ns()}"]
 
     def work() -> Transfer:

@@ -17,7 +17,7 @@ from .load import LoadProgram, Result, start_program
 from .members import OPERATION_TIMEOUT_S, Member, Members, MemoryLimit, wait_until
 from .process import BenchError, output_of
 from .testbed import BUCKET, QUIET_CORES, YcsbJob
-from .usage import cpu_seconds
+from .usage import cpu_seconds, disk_mib
 
 BATCH_RECORDS = 100
 BATCHES_IN_FLIGHT = 8
@@ -31,7 +31,7 @@ SHORT_DELAYS = "background: {recoveryDelayMs: 500, gcGraceMs: 5000, gcIntervalMs
 
 @dataclass(frozen=True)
 class Transfer:
-    """The data that a member has received."""
+    """The size and cost of a copy of data."""
 
     megabytes: float
     seconds: float
@@ -149,6 +149,14 @@ class Dataset:
         """Adds a member to the first zone, which then shares that zone's data."""
         new = self.members.add(self.first.zone)
         return self._transfer(new, lambda: self._commit(new, f"--add={new.name}"))
+
+    def back_up(self, destination: Path) -> Transfer:
+        """Creates a backup, which must be complete. The transfer's size is that of the whole destination."""
+        with stopwatch(self.members) as elapsed:
+            summary = self.first.control("backup", "create", str(destination))
+        if not summary["complete"]:
+            raise BenchError(f"the backup is incomplete: {summary}")
+        return Transfer(disk_mib(destination) * 2**20 / 1e6, elapsed.seconds, elapsed.cpu_s)
 
     def _commit(self, new: Member, change: str) -> None:
         # The first member exits if it is the one that is replaced.

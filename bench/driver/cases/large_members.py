@@ -142,21 +142,15 @@ def _expire(dataset: Dataset, flags: Namespace, _: Report) -> Figures:
 
 def _back_up_and_restore(dataset: Dataset, flags: Namespace, report: Report) -> Figures:
     destination = dataset.directory / "backups"
-    with stopwatch(dataset.members) as elapsed:
-        summary = dataset.first.control("backup", "create", str(destination))
-    if not summary["complete"]:
-        raise BenchError(f"the backup is incomplete: {summary}")
-    megabytes = disk_mib(destination) * 2**20 / 1e6
-    yield "backup, s", elapsed.seconds
-    yield "backup, MB per second", megabytes / elapsed.seconds
-    with stopwatch(dataset.members) as elapsed:
-        dataset.first.control("backup", "create", str(destination))
-    yield "unchanged backup, s", elapsed.seconds
+    backup = dataset.back_up(destination)
+    yield "backup, s", backup.seconds
+    yield "backup, MB per second", backup.mb_per_s
+    yield "unchanged backup, s", dataset.back_up(destination).seconds
     dataset.members.create(flags.nodes, flags.partitions)
     with stopwatch(dataset.members) as elapsed:
         dataset.first.control("backup", "restore", f"{destination}/latest")
     yield "restore, s", elapsed.seconds
-    yield "restore, MB per second", megabytes / elapsed.seconds
+    yield "restore, MB per second", backup.megabytes / elapsed.seconds
     yield "highest memory, MiB", max(map(peak_memory_mib, dataset.members.pids))
     dataset.connect()
     result = dataset.run(dataset.job("get", seconds=flags.secs / 10))
