@@ -21,8 +21,8 @@ pub(super) fn is_old_import(put: &v1::PutRequest) -> bool {
     matches_op_id(record, expires_at_ms, &put.op_id)
 }
 
-/// Returns true if such a put wrote `version`. The put may have left the bucket's name or the expiry to their
-/// defaults.
+/// Returns true if an old import wrote `version`. The import may have omitted the bucket's name or the expiry
+/// from the hash, if they were the defaults.
 pub(crate) fn is_from_old_import(key: &DataKey, version: &Sibling) -> bool {
     let (Some(op_id), Content::Value(value)) = (version.op_id, &version.content) else {
         return false;

@@ -92,7 +92,8 @@ impl LocalReplica {
 
     fn repair_source(&self, key: &DataKey, state: &KeyState) -> MergeSource {
         let versions = || state.base().siblings().values();
-        // Spares writes without an op ID the clock's lock.
+        // Writes without an op ID skip the clock's lock. An old import reuses its op IDs, so a receipt would
+        // make the next import of the record look like a late attempt.
         if versions().all(|version| version.op_id.is_none())
             || versions().any(|version| is_from_old_import(key, version))
         {
