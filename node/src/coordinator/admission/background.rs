@@ -3,7 +3,7 @@
 use std::{
     sync::{
         Arc,
-        atomic::{AtomicU64, Ordering::Relaxed},
+        atomic::{AtomicU64, AtomicUsize, Ordering::Relaxed},
     },
     time::Duration,
 };
@@ -53,6 +53,8 @@ pub(crate) struct BackgroundQueue {
     local_load: RecentLoad,
     /// For reads and for writes.
     detectors: [Mutex<DelayDetector>; 2],
+    /// The keys that applications have completed since background work last started one.
+    application_keys: AtomicUsize,
     /// Only the first request of each bucket reserves start times, so that buckets take turns.
     buckets: [Arc<FifoMutex<()>>; BUCKET_QUEUES],
     schedule: Mutex<KeySchedule>,
@@ -89,6 +91,7 @@ impl BackgroundQueue {
             is_enabled,
             local_load: RecentLoad::default(),
             detectors: Default::default(),
+            application_keys: AtomicUsize::new(0),
             buckets: std::array::from_fn(|_| Arc::default()),
             schedule: Mutex::new(KeySchedule {
                 rate: BackgroundRate::default(),
@@ -194,6 +197,8 @@ impl BackgroundQueue {
             let earliest = now.checked_sub(TIMER_SLACK).unwrap_or(now);
             let mut schedule = self.schedule.lock();
             let start = schedule.next_start.clamp(earliest, now + pause_max);
+            let application_keys = self.application_keys.swap(0, Relaxed);
+            schedule.rate.on_application_keys(application_keys);
             let pause = schedule.rate.on_start(keys, self.load(), now_ms, cluster_ms);
             schedule.next_start = start + pause.min(pause_max);
             start
@@ -217,5 +222,7 @@ impl Drop for LatencySample<'_> {
         );
         let load = detector.lock().on_request(self.started.elapsed(), now_ms);
         self.queue.local_load.report(load, now_ms);
+        let keys = if self.is_write { KEYS_PER_WRITE } else { 1 };
+        self.queue.application_keys.fetch_add(keys, Relaxed);
     }
 }

@@ -24,6 +24,9 @@ const SAMPLE_REQUESTS: u64 = 32;
 const USUAL_RISE_MAX: f64 = 1.005;
 /// The keys per second that a node always grants to background work.
 const RATE_MIN: f64 = 200.0;
+/// The keys that a node grants to background work for each key of its applications, however delayed they are.
+/// Applications that saturate the node keep three fifths of it.
+const KEYS_PER_APPLICATION_KEY: f64 = 2.0 / 3.0;
 const RATE_GROWTH: f64 = 1.05;
 /// After this time without a paced key, the rate starts again at its minimum.
 const RATE_EXPIRY_MS: u64 = 5000;
@@ -110,10 +113,16 @@ pub(super) struct BackgroundRate {
     period_start_ms: u64,
     /// The keys that have started in this period.
     keys: f64,
+    application_keys: usize,
     was_delayed: bool,
 }
 
 impl BackgroundRate {
+    /// Records the keys that applications have completed on this node since the last call.
+    pub(super) fn on_application_keys(&mut self, keys: usize) {
+        self.application_keys += keys;
+    }
+
     /// Records the start of `keys`, and returns the pause before the next key. `now_ms` is monotonic, and
     /// `cluster_ms` is the time on which all nodes agree.
     pub(super) fn on_start(
@@ -127,14 +136,19 @@ impl BackgroundRate {
         self.was_delayed |= load == ApplicationLoad::Delayed;
         if elapsed_ms >= PERIOD_MS {
             let is_rate_used = 2.0 * self.keys >= self.keys_per_s * elapsed_ms as f64 / 1000.0;
-            if elapsed_ms >= RATE_EXPIRY_MS {
-                self.keys_per_s = RATE_MIN;
+            let share = self.application_keys as f64 * KEYS_PER_APPLICATION_KEY * 1000.0 / elapsed_ms as f64;
+            let keys_per_s = if elapsed_ms >= RATE_EXPIRY_MS {
+                RATE_MIN
             } else if self.was_delayed {
-                self.keys_per_s /= 2.0;
-            } else if is_rate_used {
-                self.keys_per_s *= RATE_GROWTH;
-            }
-            (self.period_start_ms, self.keys, self.was_delayed) = (now_ms, 0.0, false);
+                share.max(self.keys_per_s / 2.0)
+            } else {
+                share.max(self.keys_per_s * if is_rate_used { RATE_GROWTH } else { 1.0 })
+            };
+            *self = Self {
+                keys_per_s,
+                period_start_ms: now_ms,
+                ..Self::default()
+            };
         }
         self.keys_per_s = self.keys_per_s.max(RATE_MIN);
         let keys = keys as f64;
@@ -201,5 +215,18 @@ mod tests {
         assert_eq!(start(ApplicationLoad::Normal, 3101, 60_000), 200, "calibration");
         let rates = [3200, 3300, 3400].map(|now_ms| start(ApplicationLoad::Delayed, now_ms, 2000));
         assert_eq!(rates, [432, 216, 200]);
+    }
+
+    #[test]
+    fn delayed_applications_leave_a_share_of_their_own_rate() {
+        let mut rate = BackgroundRate::default();
+        let mut now_ms = 0;
+        let rates = [600, 600, 600, 300, 3, 3, 3, 3].map(|application_keys| {
+            now_ms += PERIOD_MS;
+            rate.on_application_keys(application_keys);
+            let pause = rate.on_start(1, ApplicationLoad::Delayed, now_ms, 2000);
+            (1.0 / pause.as_secs_f64()).round() as u64
+        });
+        assert_eq!(rates, [4000, 4000, 4000, 2000, 1000, 500, 250, 200]);
     }
 }

@@ -111,6 +111,35 @@ fn only_background_work_waits_for_an_application_and_it_is_not_shed() {
 }
 
 #[test]
+fn background_work_keeps_pace_with_a_busy_application() {
+    run(ClusterOptions::new(3), 10, |cluster| async move {
+        let cluster = &cluster;
+        cluster.wait_settled().await;
+        let application = async {
+            loop {
+                assert_eq!(send_burst(cluster, "PUT", 20).await, 20);
+            }
+        };
+        let import = async {
+            host::sleep(200).await;
+            let send = |key| async move {
+                let request = format!("PUT /v1/import/{key}");
+                status_of(cluster, &request, &["dynamo-priority: background"]).await
+            };
+            let started_ms = host::now_ms();
+            assert_eq!(join_all((0..60).map(send)).await, [204; 60]);
+            host::now_ms() - started_ms
+        };
+        tokio::select! {
+            biased;
+            () = application => {}
+            // From the minimum rate, these writes would take more than a second.
+            elapsed_ms = import => assert!((100..600).contains(&elapsed_ms), "{elapsed_ms}"),
+        }
+    });
+}
+
+#[test]
 fn write_with_if_match_counts_once() {
     run(ClusterOptions::new(3), 6, |cluster| async move {
         cluster.wait_settled().await;
