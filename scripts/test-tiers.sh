@@ -97,6 +97,7 @@ tier_api() { prepare "$KIND/build-tools" api >/dev/null && cargo_test 15m --test
 tier_e2e() {
     create_cluster || return
     script_test e2e/quickstart kubernetes "$CLUSTER"
+    [[ -z ${DYNAMO_TEST_FULL:-} ]] || script_test e2e/quickstart production "$CLUSTER"
     on_kind kubernetes
     # Even an idle cluster takes CPU time from the later tiers.
     is_compiling || delete_cluster
@@ -173,6 +174,7 @@ tier_soak() {
     step env CARGO_TARGET_DIR="$RUN/first-run" make tour
     tier_upgrade
     create_cluster || return
+    script_test e2e/quickstart production "$CLUSTER"
     on_kind kubernetes
     on_kind soak
 }
