@@ -66,7 +66,10 @@ use crate::{
     coordinator::Coordinator,
     faults::Faults,
     host::{Host, Machine, limits, local_connect_address},
-    maintenance::{self, Maintenance, store_health},
+    maintenance::{
+        self, Maintenance,
+        store_health::{self, StorageFailure},
+    },
     memory::{MemoryBudget, MemoryLimit, NodeMemory},
     net::{BoundedListener, Connection},
     process::supervisor::Supervisor,
@@ -537,15 +540,17 @@ impl RunningNode {
 
     /// Waits until a store fails or the node requests a restart, and returns the reason.
     pub async fn wait_for_exit_reason(&mut self) -> ExitReason {
+        let on_store_failed = |error| {
+            quarantine_if_damaged(&self.api.config.data_dir, &error);
+            ExitReason::StorageFailed(error.to_string())
+        };
         tokio::select! {
-            error = self.failure.failed() => {
-                quarantine_if_damaged(&self.api.config.data_dir, &error);
-                ExitReason::StorageFailed(error.to_string())
-            }
+            error = self.failure.failed() => on_store_failed(error),
             error = self.hints_failure.failed() => ExitReason::StorageFailed(format!("hints: {error}")),
-            reason = store_health::wait_for_failure(&self.api.maintenance) => {
-                ExitReason::StorageFailed(reason)
-            }
+            failure = store_health::wait_for_failure(&self.api.maintenance) => match failure {
+                StorageFailure::Data(error) => on_store_failed(error),
+                StorageFailure::Other(reason) => ExitReason::StorageFailed(reason),
+            },
             reason = self.api.cluster.process.wait_for_restart_request() => {
                 ExitReason::RestartRequested(reason)
             }

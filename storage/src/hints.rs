@@ -30,7 +30,7 @@ use dynamo_core::{
 use parking_lot::Mutex;
 
 use super::{
-    CacheLookup, DataKey, KeySpace, ScanLimit, Store, StoreError, StoreHealth,
+    CacheLookup, DataKey, KeySpace, ScanLimit, Store, StoreError,
     keys::{HintRange, StorageKey},
     read_store, records,
     writer::{
@@ -298,14 +298,6 @@ impl HintStore {
     /// Returns the writer's counters. `size_limit_reached` is the number of declined hints.
     pub fn counters(&self) -> WriterCounters {
         self.writer.counters()
-    }
-
-    /// Returns the health of the underlying store.
-    ///
-    /// # Errors
-    /// Fails if the store cannot report its health.
-    pub async fn health(&self) -> Result<StoreHealth, StoreError> {
-        read_store(&self.store, READ_OPERATION, Store::health).await
     }
 
     /// Rejects new hints, then commits and syncs the queued ones. The allocator remains usable by the node's

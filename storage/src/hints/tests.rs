@@ -328,7 +328,7 @@ async fn on_rocksdb_hints_survive_a_kill_and_are_counted_again() {
     assert_eq!(reopened.read(&key("0")).await.unwrap(), None);
     let page = reopened.scan(&owner("b"), None, NO_LIMIT).await.unwrap();
     assert_eq!((page.entries.len(), page.next), (25, None));
-    assert!(!reopened.health().await.unwrap().has_failed());
+    assert!(!reopened.store().health().unwrap().has_failed());
 }
 
 #[test]
