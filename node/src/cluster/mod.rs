@@ -14,6 +14,7 @@ pub(crate) mod recheck;
 pub(crate) mod regions;
 pub(crate) mod releases;
 mod rings;
+mod transfer_meter;
 mod unlisted;
 mod wakeups;
 

@@ -16,6 +16,7 @@ use tokio::{sync::Notify, time::Instant};
 use super::{
     ActiveRings,
     operations::{OperationGuard, Operations},
+    transfer_meter::TransferMeter,
 };
 
 /// A node's active rings and transition progress.
@@ -33,8 +34,8 @@ pub(crate) struct Rings {
     marks_cleared: Mutex<Option<RingVersion>>,
     /// When this node started to pull the partitions that it gains in the newest ring.
     pull_started_at: Mutex<Option<Instant>>,
-    /// The time of the first transfer of the current transition or recovery, and the bytes since.
-    pulled: Mutex<Option<(Instant, u64)>>,
+    /// The data received in the current transition or recovery.
+    pulled: Mutex<TransferMeter>,
     unowned: Mutex<UnownedPartitions>,
     /// The newest ring known to any sender of an early write: a write that this node accepted before a ring
     /// listed it.
@@ -143,7 +144,7 @@ impl Rings {
         if sync.as_ref().map(RingSync::ring) != newest {
             *sync = RingSync::new(layouts, me);
             *self.pull_started_at.lock() = None;
-            *self.pulled.lock() = None;
+            *self.pulled.lock() = TransferMeter::default();
         }
     }
 
@@ -151,23 +152,24 @@ impl Rings {
     /// data that was already pulled may have been lost.
     pub(crate) fn restart_sync(&self, layouts: &Layouts, me: &MemberId) {
         *self.sync.lock() = RingSync::new(layouts, me);
-        *self.pulled.lock() = None;
+        *self.pulled.lock() = TransferMeter::default();
     }
 
     /// Counts the bytes that this node has received for a ring transition or a recovery.
     pub(crate) fn on_pulled(&self, bytes: u64) {
-        self.pulled.lock().get_or_insert_with(|| (Instant::now(), 0)).1 += bytes;
+        self.pulled.lock().add(bytes, monotonic_s());
     }
 
     /// Returns the bytes that this process has received for the current ring transition or recovery, and their
-    /// mean rate per second.
+    /// recent rate per second.
     pub(crate) fn pulled_bytes_and_rate(&self) -> (u64, u64) {
-        self.pulled.lock().map_or((0, 0), |(since, bytes)| {
-            (
-                bytes,
-                bytes * 1000 / (since.elapsed().as_millis() as u64).max(1000),
-            )
-        })
+        let pulled = self.pulled.lock();
+        (pulled.bytes(), pulled.bytes_per_s(monotonic_s()))
+    }
+
+    /// Returns an estimate of the current transfer's remaining time, unless the transfer has stalled.
+    pub(crate) fn unless_stalled(&self, remaining_ms: Option<u64>) -> Option<u64> {
+        remaining_ms.filter(|ms| *ms == 0 || !self.pulled.lock().is_stalled(monotonic_s()))
     }
 
     /// Records when the first partition pull of a ring transition started, to estimate the remaining time.
@@ -181,7 +183,8 @@ impl Rings {
         let progress = self.with_sync(|sync| sync.progress()).unwrap_or_default();
         let since = *self.pull_started_at.lock();
         let elapsed = since.map_or(Duration::ZERO, |since| since.elapsed());
-        (progress, progress.remaining_ms(elapsed.as_millis() as u64))
+        let remaining_ms = progress.remaining_ms(elapsed.as_millis() as u64);
+        (progress, self.unless_stalled(remaining_ms))
     }
 
     /// Handles a change of the base ring: schedules the partitions that this node no longer holds under any
@@ -197,6 +200,10 @@ impl Rings {
         let stored: Vec<PartitionId> = stored.collect();
         unowned.reset(layouts, previous.me(), stored);
     }
+}
+
+fn monotonic_s() -> u64 {
+    dynamo_clock::monotonic_ms() / 1000
 }
 
 /// Returns the display name of a ring transition step.

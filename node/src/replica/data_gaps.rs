@@ -31,7 +31,7 @@ impl LocalReplica {
         let recovery_gaps = self.trust.with_recovery(|recovery| DataGaps {
             unreadable: recovery.pending().collect(),
             stuck: recovery.stuck().collect(),
-            remaining_ms: recovery.remaining_ms(now_ms),
+            remaining_ms: self.cluster.rings.unless_stalled(recovery.remaining_ms(now_ms)),
             ..DataGaps::default()
         });
         let others = self.with_schedule(|schedule| schedule.last_compared());

@@ -159,7 +159,7 @@ impl LocalReplica {
         let remaining_ms = self
             .trust
             .with_recovery(|recovery| recovery.remaining_ms(dynamo_clock::monotonic_ms()));
-        summary += &self.describe_transfer(remaining_ms.flatten());
+        summary += &self.describe_transfer(self.cluster.rings.unless_stalled(remaining_ms.flatten()));
         match self.trust.with_recovery(|recovery| recovery.progress().stuck) {
             None | Some(0) => summary,
             Some(stuck) => format!("{summary}; {}", self.stuck_remedy(stuck)),
