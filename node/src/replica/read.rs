@@ -221,6 +221,7 @@ impl LocalReplica {
         &self,
         partition: PartitionId,
         after: Option<DataKey>,
+        bytes: usize,
     ) -> Result<EncodedPage, StoreError> {
         let ring = self
             .cluster
@@ -231,7 +232,7 @@ impl LocalReplica {
             return Ok(EncodedPage::default());
         };
         self.records
-            .encoded_page(&ring.range(partition), after.as_ref())
+            .encoded_page(&ring.range(partition), after.as_ref(), bytes)
             .await
     }
 

@@ -154,7 +154,7 @@ pub(crate) async fn fetch(
     };
     let mut bytes = 0;
     for key in request.keys {
-        if bytes > TRANSFER_BYTES_MAX {
+        if bytes > response_bytes(maintenance) {
             break;
         }
         let data_key = parse_key(key.position.clone())?;
@@ -177,8 +177,13 @@ pub(crate) async fn fetch(
         }
         response.fetched.push(Fetched { result });
     }
+    maintenance.throttle.pace_response(bytes).await;
     response.congested = request.bulk && maintenance.throttle.on_bulk_served(bytes as u64);
     Ok(response)
+}
+
+fn response_bytes(maintenance: &Maintenance) -> usize {
+    maintenance.throttle.response_bytes_max().min(TRANSFER_BYTES_MAX)
 }
 
 fn fetch_result(
@@ -209,7 +214,7 @@ pub(crate) async fn page(maintenance: &Maintenance, request: PageRequest) -> Res
     };
     let page = maintenance
         .replica
-        .encoded_page(PartitionId(request.partition), after)
+        .encoded_page(PartitionId(request.partition), after, response_bytes(maintenance))
         .await;
     let page = page.map_err(|error| Failure::new(Reason::Storage, error.to_string()))?;
     let bytes: usize = page
@@ -217,6 +222,7 @@ pub(crate) async fn page(maintenance: &Maintenance, request: PageRequest) -> Res
         .iter()
         .map(|(key, state)| key.len() + state.len())
         .sum();
+    maintenance.throttle.pace_response(bytes).await;
     let states = page.records.into_iter();
     Ok(PageResponse {
         states: states
