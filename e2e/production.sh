@@ -56,7 +56,7 @@ application_has_only_its_grants() {
     run_commands "kubectl -n front apply -f $WORK/cart.yaml
 kubectl -n front rollout status deployment/cart --timeout=3m
 $application set alice signed-in --bucket sessions"
-    expect_failure 'not allowed|permission' "$application set alice paid --bucket invoices"
+    expect_failure NOT_GRANTED "$application set alice paid --bucket invoices"
     expect_ready_with_data
 }
 
