@@ -1,4 +1,5 @@
 # shellcheck shell=bash
+# shellcheck disable=SC2016,SC2034 # sed scripts contain `$`, and e2e/quickstart reads the variables.
 # Sourced by e2e/quickstart: deploys the production guide's manifests on kind, and runs the `sh` blocks of the
 # administrator's guides against that cluster.
 
@@ -28,8 +29,8 @@ save_manifest() { code_blocks "$PRODUCTION" "$1" yaml | adapt_to_kind >"$WORK/$2
 # Waits until the operator has acted on the latest change, and checks that the application's key is intact.
 expect_ready_with_data() {
     run_commands "kubectl wait --for=condition=Ready dync/demo --timeout=10m
-dynamoctl --cluster demo get alice --bucket sessions --raw"
-    expect '^signed-in'
+dynamoctl --cluster demo get alice --bucket sessions --raw && echo"
+    expect '^signed-in$'
 }
 
 production_manifest_deploys() {
@@ -65,8 +66,8 @@ client_certificate_works_outside() {
   -p '[{\"op\":\"add\",\"path\":\"/spec/security/grants/-\",\"value\":{\"certificate\":\"billing\",\"read\":[\"*\"]}}]'"
     run_adapted docs/security.md "Grant permissions"
     run_adapted docs/security.md "Authenticate a client outside Kubernetes"
-    run_commands "dynamoctl --cluster demo --credentials $WORK/billing get alice --bucket sessions --raw"
-    expect '^signed-in'
+    run_commands "dynamoctl --cluster demo --credentials $WORK/billing get alice --bucket sessions --raw && echo"
+    expect '^signed-in$'
 }
 
 backup_job_runs() {
@@ -112,6 +113,7 @@ cluster_stops_and_is_deleted() {
     run_adapted docs/operator.md "Expand volumes"
     run_commands "kubectl wait --for=jsonpath='{.status.conditions[?(@.type==\"Stalled\")].reason}=VolumeNotChanged' dync/demo --timeout=2m"
     run_adapted docs/operator.md "Stop a cluster"
+    run_commands "kubectl wait pod --for=delete --timeout=5m -l app.kubernetes.io/component=node"
     run_adapted docs/operator.md "Delete a cluster"
     run_commands "kubectl get dync,pvc --output name"
     [[ $(grep -c / "$WORK/output") == 1 ]] || die "only the PVC of the backups should remain"
