@@ -151,7 +151,7 @@ class Dataset:
         return self._transfer(new, lambda: self._commit(new, f"--add={new.name}"))
 
     def back_up(self, destination: Path) -> Transfer:
-        """Creates a backup, which must be complete. The transfer's size is that of the whole destination."""
+        """Creates a backup, and fails if it is incomplete. The returned size includes earlier backups."""
         with stopwatch(self.members) as elapsed:
             summary = self.first.control("backup", "create", str(destination))
         if not summary["complete"]:
