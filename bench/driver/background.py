@@ -10,6 +10,7 @@ from collections.abc import Callable
 
 from .dataset import PROGRESS_POLL_S, Dataset, Transfer, insert, stopwatch
 from .members import OPERATION_TIMEOUT_S, START_TIMEOUT_S, wait_until
+from .regions import link
 from .testbed import BUCKET
 
 # Performs the measured part of the work.
@@ -18,6 +19,8 @@ Work = Callable[[], Transfer]
 HINTED_SHARE = 0.25
 # Selects about a tenth of the keys, which end in a hash of 20 digits.
 RESTORED_PREFIX = "user00"
+REGION_BYTES = "dynamo_region_pulled_bytes_total"
+REGION_POLL_S = 1
 
 
 def _replace(dataset: Dataset, _: Namespace) -> Work:
@@ -69,10 +72,32 @@ def _deliver_hints(dataset: Dataset, flags: Namespace) -> Work:
     return work
 
 
+def _add_region(dataset: Dataset, flags: Namespace) -> Work:
+    # The name of a removed region cannot be reused at once.
+    name, credentials = f"new-{time.monotonic_ns()}", dataset.directory / "credentials"
+    region = dataset.create_empty_cluster(name)
+
+    def has_all_data() -> bool:
+        regions = region.all[0].status()["regions"]
+        return bool(regions and regions["links"] and not regions["rejects_reads"])
+
+    def work() -> Transfer:
+        link({"first": dataset.members, name: region}, credentials)
+        wait_until("the copy starts", lambda: region.metric(REGION_BYTES) > 0, START_TIMEOUT_S)
+        with stopwatch(dataset.members, region) as elapsed:
+            wait_until("the new region serves reads", has_all_data, OPERATION_TIMEOUT_S, REGION_POLL_S)
+        link({"first": dataset.members}, credentials)
+        region.delete()
+        return Transfer(dataset.records * flags.value_bytes / 1e6, elapsed.seconds, elapsed.cpu_s)
+
+    return work
+
+
 # Each function does the unmeasured preparation, and returns the work.
 KINDS: dict[str, Callable[[Dataset, Namespace], Work]] = {
     "replace": _replace,
     "backup": _back_up,
     "bucket-restore": _restore_bucket,
     "hints": _deliver_hints,
+    "region": _add_region,
 }

@@ -16,6 +16,7 @@ from .cost import wait_until_quiet
 from .load import LoadProgram, Result, start_program
 from .members import OPERATION_TIMEOUT_S, Member, Members, MemoryLimit, wait_until
 from .process import BenchError, output_of
+from .regions import create_security_dir
 from .testbed import BUCKET, QUIET_CORES, YcsbJob
 from .usage import cpu_seconds, disk_mib
 
@@ -61,16 +62,12 @@ def insert(program: LoadProgram, flags: Namespace, first: int, count: int) -> No
 class Dataset:
     """A cluster for `records` records, and its load program. Both run until `stack` is closed."""
 
-    def __init__(self, flags: Namespace, records: int, stack: ExitStack) -> None:
+    def __init__(self, flags: Namespace, records: int, stack: ExitStack, is_region: bool = False) -> None:
         print(f"starting a cluster for {records:,} records", file=sys.stderr)
         self.records, self._flags = records, flags
         self.directory = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="dynamo.")))
-        config = self.directory / "node.yaml"
-        config.write_text(SHORT_DELAYS)
-        limit = MemoryLimit(flags.cgroup, flags.memory_mib) if flags.cgroup else None
-        self.members = Members(self.directory, [f"--config={config}"], limit)
-        stack.callback(self.members.delete)
-        self.members.create(flags.nodes, flags.partitions)
+        self._stack, self._is_region = stack, is_region
+        self.members = self.create_empty_cluster("first")
         self.set_bucket()
         self._client = stack.enter_context(ExitStack())
         self.connect()
@@ -79,6 +76,19 @@ class Dataset:
     def first(self) -> Member:
         """The member that receives the driver's commands."""
         return self.members.all[0]
+
+    def create_empty_cluster(self, name: str) -> Members:
+        """Starts a cluster of the data set's size and settings, in the subdirectory `name`."""
+        flags, directory = self._flags, self.directory / name
+        directory.mkdir()
+        config = directory / "node.yaml"
+        config.write_text(SHORT_DELAYS)
+        limit = MemoryLimit(flags.cgroup, flags.memory_mib) if flags.cgroup else None
+        security_dir = create_security_dir(directory) if self._is_region else None
+        members = Members(directory, [f"--config={config}"], limit, security_dir)
+        self._stack.callback(members.delete)
+        members.create(flags.nodes, flags.partitions)
+        return members
 
     def connect(self) -> None:
         """Starts a new load program, for the current members."""
@@ -180,8 +190,9 @@ class Elapsed:
 
 
 @contextmanager
-def stopwatch(members: Members) -> Iterator[Elapsed]:
+def stopwatch(*clusters: Members) -> Iterator[Elapsed]:
     """Measures a block in which no member starts or stops. The result is set at the end of the block."""
-    elapsed, started, cpu_s = Elapsed(), time.monotonic(), cpu_seconds(members.pids)
+    pids = [pid for members in clusters for pid in members.pids]
+    elapsed, started, cpu_s = Elapsed(), time.monotonic(), cpu_seconds(pids)
     yield elapsed
-    elapsed.seconds, elapsed.cpu_s = time.monotonic() - started, cpu_seconds(members.pids) - cpu_s
+    elapsed.seconds, elapsed.cpu_s = time.monotonic() - started, cpu_seconds(pids) - cpu_s

@@ -20,6 +20,8 @@ from .process import BenchError, environment_without_dynamo, output_of
 from .servers import HOST, free_ports
 
 PORTS = ("client", "peer", "admin", "http")
+# A member with this flag also has a region port.
+SECURITY_FLAG = "--security-dir="
 ZONES = 3
 POLL_S = 0.05
 START_TIMEOUT_S = 600
@@ -61,10 +63,11 @@ class Member:
     def __init__(self, name: str, zone: str, directory: Path, flags: Sequence[str], limit: MemoryLimit | None) -> None:
         self.name, self.zone = name, zone
         self.directory = directory / self.name
-        self.addresses = {port: f"{HOST}:{number}" for port, number in zip(PORTS, free_ports(4), strict=True)}
+        ports = (*PORTS, "region") if any(flag.startswith(SECURITY_FLAG) for flag in flags) else PORTS
+        self.addresses = {port: f"{HOST}:{number}" for port, number in zip(ports, free_ports(len(ports)), strict=True)}
         listen = [f"--{port}-listen={address}" for port, address in self.addresses.items()]
         self._command = ["dynamo-node", f"--data-dir={self.directory}", *listen, *flags]
-        self._cgroup = limit.create(self.name) if limit else None
+        self._cgroup = limit.create(f"{directory.name}-{name}") if limit else None
         if self._cgroup:
             self._command[:0] = ["sh", "-c", 'echo $$ >"$0" && exec "$@"', str(self._cgroup / "cgroup.procs")]
         self._process: subprocess.Popen[bytes] | None = None
@@ -112,6 +115,11 @@ class Member:
         """Runs dynamoctl against this member, and returns its JSON output."""
         return json.loads(output_of(*self.dynamoctl("--output=json", *arguments), env=environment_without_dynamo()))
 
+    def status(self) -> Any:
+        """Returns the JSON output of `dynamoctl status`, also if the cluster is unhealthy."""
+        command, env = self.dynamoctl("--output=json", "status"), environment_without_dynamo()
+        return json.loads(subprocess.run(command, env=env, stdout=subprocess.PIPE, check=False).stdout)
+
     def dynamoctl(self, *arguments: str) -> list[str]:
         """Returns a command line of dynamoctl for this member."""
         return ["dynamoctl", f"--admin={self.addresses['admin']}", f"--endpoint={self.addresses['client']}", *arguments]
@@ -129,10 +137,15 @@ class Member:
 class Members:
     """A cluster with N = min(3, size). It runs until `delete` is called."""
 
-    def __init__(self, directory: Path, flags: Sequence[str], limit: MemoryLimit | None) -> None:
+    def __init__(
+        self, directory: Path, flags: Sequence[str], limit: MemoryLimit | None, security_dir: Path | None = None
+    ) -> None:
         if not shutil.which("dynamo-node"):
             raise BenchError("dynamo-node is not in PATH; `make bench` builds it")
         self._directory, self._flags, self._limit = directory, ["--log-level=error", "--leave-s=0", *flags], limit
+        self.security_dir = security_dir
+        if security_dir:
+            self._flags.append(f"{SECURITY_FLAG}{security_dir}")
         self._id, self._created = "", 0
         self.all: list[Member] = []
 
@@ -140,6 +153,10 @@ class Members:
     def pids(self) -> list[int]:
         """The process IDs of all members."""
         return [member.pid for member in self.all]
+
+    def metric(self, prefix: str) -> float:
+        """Returns the sum of `Member.metric` over all members."""
+        return sum(member.metric(prefix) for member in self.all)
 
     def create(self, size: int, partitions: int) -> None:
         """Deletes all members, and starts an empty cluster."""

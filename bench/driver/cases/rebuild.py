@@ -39,7 +39,7 @@ def run(flags: Namespace, report: Report) -> None:
 
 
 def _measure_dynamo(flags: Namespace, report: Report, stack: ExitStack) -> None:
-    dataset = Dataset(flags, flags.keys, stack)
+    dataset = Dataset(flags, flags.keys, stack, is_region="region" in flags.work)
     if flags.ttl:
         dataset.set_bucket("--ttl=1d")
     insert(dataset.program, flags, 0, flags.keys)
