@@ -8,7 +8,7 @@
 //!   is compared with a target. Above the target the rate is halved; otherwise it grows by a fixed step. The rate
 //!   never falls to zero, or anti-entropy would never finish under sustained load.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 mod budget;
 mod bulk;
@@ -31,6 +31,9 @@ const ADJUST_INTERVAL_MS: u64 = 1000;
 /// Number of additive increases, one per second, that take the background rate limit from zero to its
 /// maximum.
 const STEPS: u64 = 20;
+/// The longest [`Backpressure::pause_ms`]. It bounds the debt that a peer of an older release, which ignores the
+/// pause, leaves to the others.
+const PAUSE_MS_MAX: u64 = 600_000;
 
 /// A kind of background work.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -63,6 +66,15 @@ pub enum Pace {
     Bulk,
 }
 
+/// The limits that the source of a bulk copy sends to the requester with each response.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub struct Backpressure {
+    /// True if bulk work is delaying the source's clients.
+    pub is_congested: bool,
+    /// The time until the source's [cap](BackgroundLimits::bytes_per_s_max) has covered all its responses so far.
+    pub pause_ms: u32,
+}
+
 /// Rate limits for background work.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct BackgroundLimits {
@@ -75,7 +87,8 @@ pub struct BackgroundLimits {
     pub p99_target_us: u64,
     /// True if the limits above apply to bulk work too. Otherwise they apply only to routine work.
     pub limit_bulk_work: bool,
-    /// Maximum bytes per second that all background work together transfers.
+    /// Maximum bytes per second that all background work together transfers. It applies separately to the bytes
+    /// that the node supplies for the bulk work of its peers.
     pub bytes_per_s_max: Option<u64>,
 }
 
@@ -92,6 +105,10 @@ pub struct Admission {
     bulk: BulkRate,
     /// Enforces [`BackgroundLimits::bytes_per_s_max`].
     byte_budget: Budget,
+    /// The time, in microseconds, at which the cap has covered the bytes that were supplied to peers.
+    supplied_until_us: u64,
+    /// The earliest time of each task's next bulk operation, as its sources have requested.
+    resume_ms: BTreeMap<Task, u64>,
     paused: BTreeSet<Task>,
 }
 
@@ -150,6 +167,8 @@ impl Admission {
             adjusted_ms: 0,
             bulk: BulkRate::default(),
             byte_budget: Budget::default(),
+            supplied_until_us: 0,
+            resume_ms: BTreeMap::new(),
             paused: BTreeSet::new(),
         }
     }
@@ -160,14 +179,26 @@ impl Admission {
         self.bulk.record_latency(latency_us, now_ms);
     }
 
-    /// Records that this node has supplied `bytes` for a peer's bulk work. Returns true if the peer should slow down.
-    pub fn on_bulk_served(&mut self, bytes: u64, now_ms: u64) -> bool {
-        self.bulk.on_served(1 + bytes / BYTES_PER_OPERATION, now_ms)
+    /// Records that this node has supplied `bytes` for a peer's bulk work, and returns the limits for that peer.
+    pub fn on_bulk_served(&mut self, bytes: u64, now_ms: u64) -> Backpressure {
+        let pause_us = self.limits.bytes_per_s_max.map_or(0, |rate| {
+            let debt_us = self.supplied_until_us.saturating_sub(now_ms * 1000);
+            (debt_us + bytes * 1_000_000 / rate).min(PAUSE_MS_MAX * 1000)
+        });
+        self.supplied_until_us = now_ms * 1000 + pause_us;
+        Backpressure {
+            is_congested: self.bulk.on_served(1 + bytes / BYTES_PER_OPERATION, now_ms),
+            pause_ms: (pause_us / 1000) as u32,
+        }
     }
 
-    /// Slows bulk work down, because a peer has reported that it delays that peer's clients.
-    pub fn on_source_congested(&mut self) {
-        self.bulk.on_source_congested();
+    /// Applies the limits that a source has sent with its response to `task`.
+    pub fn on_backpressure(&mut self, task: Task, backpressure: Backpressure, now_ms: u64) {
+        if backpressure.is_congested {
+            self.bulk.on_source_congested();
+        }
+        let resume_ms = self.resume_ms.entry(task).or_default();
+        *resume_ms = (now_ms + PAUSE_MS_MAX.min(backpressure.pause_ms.into())).max(*resume_ms);
     }
 
     /// Like [`try_acquire_at`](Self::try_acquire_at), at the task's own pace.
@@ -194,6 +225,14 @@ impl Admission {
         self.adjust(now_ms);
         if self.paused.contains(&task) {
             return Err(WAIT_MS_MAX);
+        }
+        // A source's pause delays the next request, and not the records that have arrived.
+        if let Some(&resume_ms) = self.resume_ms.get(&task)
+            && pace == Pace::Bulk
+            && operations > 0
+            && now_ms < resume_ms
+        {
+            return Err((resume_ms - now_ms).min(WAIT_MS_MAX));
         }
         let bytes_per_s = self.limits.bytes_per_s_max.filter(|_| bytes > 0);
         if let Some(rate) = bytes_per_s {

@@ -7,17 +7,10 @@ use std::{
 };
 
 use dynamo_clock as clock;
-use dynamo_core::admission::{Admission, LatencyWindow, Pace, Task};
+use dynamo_core::admission::{Admission, Backpressure, LatencyWindow, Pace, Task};
 use parking_lot::Mutex;
-use tokio::time::Instant;
 
 use crate::{config::Config, telemetry::metrics::ClientOperation};
-
-/// The number of concurrent requests for records at which a node still keeps to `background.bytesPerSMax`. A new
-/// member sends up to four.
-const PACED_REQUESTS: f64 = 32.0;
-/// Smaller responses would mostly repeat their requests.
-const RESPONSE_BYTES_MIN: usize = 16 << 10;
 
 /// The rate limit that all background tasks share, and the client latencies that it adapts to.
 pub(crate) struct Throttle {
@@ -27,11 +20,6 @@ pub(crate) struct Throttle {
     writes: Mutex<LatencyWindow>,
     last_request_ms: AtomicU64,
     operations: BTreeMap<Task, AtomicU64>,
-    bytes_per_s_max: Option<u64>,
-    /// The earliest time of the next response with records for a peer.
-    next_response: Mutex<Instant>,
-    /// The longest delay of such a response, which is well below the peer's timeout.
-    response_delay_max: Duration,
 }
 
 /// The status of a background task, as shown to administrators.
@@ -52,9 +40,6 @@ impl Throttle {
                 .into_iter()
                 .map(|task| (task, AtomicU64::new(0)))
                 .collect(),
-            bytes_per_s_max: config.background.bytes_per_s_max,
-            next_response: Mutex::new(Instant::now()),
-            response_delay_max: Duration::from_millis(config.limits.peer_timeout_ms),
         }
     }
 
@@ -110,36 +95,20 @@ impl Throttle {
         }
     }
 
-    /// Returns the size up to which responses with records can be [paced](Self::pace_response).
-    pub(crate) fn response_bytes_max(&self) -> usize {
-        self.bytes_per_s_max.map_or(usize::MAX, |rate| {
-            let bytes = rate as f64 * self.response_delay_max.as_secs_f64() / PACED_REQUESTS;
-            (bytes as usize).max(RESPONSE_BYTES_MIN)
-        })
-    }
-
-    /// Delays a response with records for a peer, so that all peers together get at most `background.bytesPerSMax`.
-    pub(crate) async fn pace_response(&self, bytes: usize) {
-        let Some(rate) = self.bytes_per_s_max.filter(|_| bytes > 0) else {
-            return;
-        };
-        let start = {
-            let (mut next, now) = (self.next_response.lock(), Instant::now());
-            let start = (*next).clamp(now, now + self.response_delay_max);
-            *next = start + Duration::from_secs_f64(bytes as f64 / rate as f64);
-            start
-        };
-        tokio::time::sleep_until(start).await;
-    }
-
-    /// Records that this node has supplied `bytes` for a peer's bulk copy. Returns true if the peer should slow down.
-    pub(crate) fn on_bulk_served(&self, bytes: u64) -> bool {
+    /// Records that this node has supplied `bytes` for a peer's bulk copy, and returns the limits for that peer.
+    pub(crate) fn on_bulk_served(&self, bytes: u64) -> Backpressure {
         self.admission.lock().on_bulk_served(bytes, clock::monotonic_ms())
     }
 
-    /// Slows bulk work down for the sake of a source's clients.
-    pub(crate) fn on_source_congested(&self) {
-        self.admission.lock().on_source_congested();
+    /// Applies the fields `congested` and `pause_ms` of a source's response to `task`.
+    pub(crate) fn on_backpressure(&self, task: Task, is_congested: bool, pause_ms: u32) {
+        let backpressure = Backpressure {
+            is_congested,
+            pause_ms,
+        };
+        self.admission
+            .lock()
+            .on_backpressure(task, backpressure, clock::monotonic_ms());
     }
 
     /// Pauses or resumes a background maintenance task.
@@ -162,27 +131,5 @@ impl Throttle {
     pub(crate) fn latency_and_rate(&self) -> (u64, u64) {
         let admission = self.admission.lock();
         (admission.p99_us(), admission.operations_per_s())
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use futures::future::join_all;
-
-    use super::*;
-
-    #[tokio::test(start_paused = true)]
-    async fn concurrent_peers_share_the_cap_of_their_source() {
-        let mut config = Config::default();
-        config.background.bytes_per_s_max = Some(6_400_000);
-        let (throttle, started) = (Throttle::new(&config), Instant::now());
-        assert_eq!(throttle.response_bytes_max(), 100_000);
-        let pull = async |_| {
-            for _ in 0..20 {
-                throttle.pace_response(100_000).await;
-            }
-        };
-        join_all((0..32).map(pull)).await;
-        assert_eq!(started.elapsed().as_secs_f64().round() as u64, 10);
     }
 }

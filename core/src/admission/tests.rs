@@ -250,11 +250,59 @@ fn puller_slows_down_for_the_clients_of_its_source() {
         source.record_latency(if now_ms < 3000 { 1000 } else { 9000 }, now_ms);
         if now_ms >= 3000 && puller.try_acquire(Task::Transfer, 0, 1 << 20, now_ms).is_ok() {
             pages[now_ms as usize / 1000] += 1;
-            if source.on_bulk_served(1 << 20, now_ms) {
-                puller.on_source_congested();
-            }
+            puller.on_backpressure(Task::Transfer, source.on_bulk_served(1 << 20, now_ms), now_ms);
         }
     }
     assert_eq!(pages[3], 1000);
     assert!((330..=336).contains(&pages[9]), "{pages:?}");
+}
+
+fn capped(bytes_per_s: u64) -> Admission {
+    Admission::new(BackgroundLimits {
+        bytes_per_s_max: Some(bytes_per_s),
+        ..DEFAULTS
+    })
+}
+
+#[test]
+fn pullers_share_the_cap_of_their_source_equally() {
+    // Each puller requests pages of 1 MB for 600 seconds, in which the source may supply 300 of them.
+    for (count, pages_each) in [(1, 300), (6, 50), (60, 5)] {
+        let mut source = capped(500_000);
+        let mut pullers: Vec<_> = (0..count).map(|_| (Admission::new(DEFAULTS), 0)).collect();
+        for now_ms in (0..600_000).step_by(100) {
+            for (puller, pages) in &mut pullers {
+                if puller.try_acquire(Task::Transfer, 1, 0, now_ms).is_ok() {
+                    *pages += 1;
+                    puller.on_backpressure(Task::Transfer, source.on_bulk_served(1_000_000, now_ms), now_ms);
+                }
+            }
+        }
+        // The first page is sent at once.
+        let pages: Vec<_> = pullers.iter().map(|(_, pages)| *pages).collect();
+        let is_fair = |pages: &i32| (pages_each..=pages_each + 1).contains(pages);
+        assert!(pages.iter().all(is_fair), "{pages:?}");
+    }
+}
+
+#[test]
+fn pause_of_a_source_delays_only_the_requests_of_its_copy() {
+    let mut puller = Admission::new(DEFAULTS);
+    puller.on_backpressure(Task::Exchange, capped(100_000).on_bulk_served(1_000_000, 0), 0);
+    let mut acquire =
+        |pace, task, operations, now_ms| puller.try_acquire_at(pace, task, operations, 1, now_ms);
+    assert_eq!(acquire(Pace::Bulk, Task::Exchange, 0, 1000), Ok(()));
+    assert_eq!(acquire(Pace::Routine, Task::Exchange, 1, 1000), Ok(()));
+    assert_eq!(acquire(Pace::Bulk, Task::Hints, 1, 1000), Ok(()));
+    assert_eq!(acquire(Pace::Bulk, Task::Exchange, 1, 9990), Err(10));
+    assert_eq!(acquire(Pace::Bulk, Task::Exchange, 1, 10_000), Ok(()));
+}
+
+#[test]
+fn peer_that_ignores_pauses_leaves_a_bounded_debt() {
+    let mut source = capped(100_000);
+    for now_ms in 0..1000 {
+        source.on_bulk_served(1_000_000, now_ms);
+    }
+    assert_eq!(source.on_bulk_served(100_000, 601_000).pause_ms, 1000);
 }

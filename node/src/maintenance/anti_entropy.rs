@@ -229,9 +229,9 @@ impl ExchangeContext {
             Ok(response) => response,
             Err(error) => return self.on_call_failed("fetching records", &error),
         };
-        if response.congested {
-            self.maintenance.throttle.on_source_congested();
-        }
+        self.maintenance
+            .throttle
+            .on_backpressure(self.task, response.congested, response.pause_ms);
         let mut bytes = 0;
         // Merge concurrently, so that the writer syncs the records in one group commit.
         let merges = positions

@@ -160,9 +160,7 @@ impl BulkSource {
         let response = self.maintenance.cluster.peers.page(&self.to, request).await;
         let response =
             response.map_err(|error| anyhow::anyhow!("fetching a page: {}", error.status.message()))?;
-        if response.congested {
-            throttle.on_source_congested();
-        }
+        throttle.on_backpressure(self.task, response.congested, response.pause_ms);
         let sizes = response
             .states
             .iter()

@@ -19,7 +19,7 @@ use dynamo_storage::{
 use tokio::time::MissedTickBehavior;
 
 use super::{RECORDS_PER_OPERATION, Task};
-use crate::{maintenance::Maintenance, replica::TRANSFER_BYTES_MAX};
+use crate::maintenance::Maintenance;
 
 /// A pass has 2^12 steps. Each consists of whole Merkle tree leaves, for any partition count.
 const STEP_BITS: u32 = 12;
@@ -88,9 +88,7 @@ fn leaf_hash(trees: &PartitionTrees, shape: TreeShape, hash: KeyHash) -> Option<
 async fn read_leaf(maintenance: &Maintenance, leaf: &RangeInclusive<u64>) -> anyhow::Result<Option<u64>> {
     let (records, mut sum, mut after) = (&maintenance.replica.records, Some(0_u64), None);
     loop {
-        let page = records
-            .encoded_page(leaf, after.as_ref(), TRANSFER_BYTES_MAX)
-            .await?;
+        let page = records.encoded_page(leaf, after.as_ref()).await?;
         let mut bytes = 0;
         for (key, state) in &page.records {
             let is_intact = records

@@ -38,7 +38,7 @@ use crate::{
     cluster::{ActiveRings, membership::Membership, step_name},
     gossip,
     maintenance::Maintenance,
-    replica::{LocalReplica, Records, TRANSFER_BYTES_MAX},
+    replica::{LocalReplica, Records},
 };
 
 /// Interval between scans for stray records: records in partitions that no ring assigns to this node. A ring
@@ -399,7 +399,7 @@ async fn erase(maintenance: &Maintenance, partition: PartitionId) -> anyhow::Res
 async fn erase_corrupt(replica: &LocalReplica, partition: PartitionId) -> anyhow::Result<bool> {
     let (mut after, mut has_erased) = (None, false);
     loop {
-        let page = replica.encoded_page(partition, after, TRANSFER_BYTES_MAX).await?;
+        let page = replica.encoded_page(partition, after).await?;
         for (key, state) in page.records {
             if KeyState::decode(state).is_err() {
                 let key = DataKey::parse(key)?;

@@ -31,7 +31,6 @@ impl LocalReplica {
         let recovery_gaps = self.trust.with_recovery(|recovery| DataGaps {
             unreadable: recovery.pending().collect(),
             stuck: recovery.stuck().collect(),
-            remaining_ms: self.cluster.rings.unless_stalled(recovery.remaining_ms(now_ms)),
             ..DataGaps::default()
         });
         let others = self.with_schedule(|schedule| schedule.last_compared());
@@ -46,7 +45,16 @@ impl LocalReplica {
         DataGaps {
             last_compared: me.into_iter().chain(others).collect(),
             resurrected_keys: self.trust.resurrected_keys(),
+            remaining_ms: self.recovery_remaining_ms(),
             ..recovery_gaps.unwrap_or_default()
         }
+    }
+
+    /// Returns the estimated time until the store is recovered, or `None` if no recovery is making progress.
+    pub(super) fn recovery_remaining_ms(&self) -> Option<u64> {
+        let remaining_ms = self
+            .trust
+            .with_recovery(|recovery| recovery.remaining_ms(clock::monotonic_ms()));
+        self.cluster.rings.unless_stalled(remaining_ms.flatten())
     }
 }

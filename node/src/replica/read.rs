@@ -221,7 +221,6 @@ impl LocalReplica {
         &self,
         partition: PartitionId,
         after: Option<DataKey>,
-        bytes: usize,
     ) -> Result<EncodedPage, StoreError> {
         let ring = self
             .cluster
@@ -232,7 +231,7 @@ impl LocalReplica {
             return Ok(EncodedPage::default());
         };
         self.records
-            .encoded_page(&ring.range(partition), after.as_ref(), bytes)
+            .encoded_page(&ring.range(partition), after.as_ref())
             .await
     }
 

@@ -239,7 +239,7 @@ impl Records {
         })
     }
 
-    /// Returns the next page of about `bytes` of records in a hash range, in their stored encoding.
+    /// Returns the next page (about 1 MiB) of records in a hash range, in their stored encoding.
     ///
     /// # Errors
     /// If the store cannot be read.
@@ -247,22 +247,15 @@ impl Records {
         &self,
         hashes: &RangeInclusive<u64>,
         after: Option<&DataKey>,
-        bytes: usize,
     ) -> Result<EncodedPage, StoreError> {
-        let (range, limit) = (
-            range(hashes, after),
-            ScanLimit {
-                bytes,
-                ..TRANSFER_LIMIT
-            },
-        );
+        let range = range(hashes, after);
         read_store(&self.store, "reading a partition", move |store| {
-            records::scan_encoded(store, &range, limit)
+            records::scan_encoded(store, &range, TRANSFER_LIMIT)
         })
         .await
         .inspect_err(|error| {
             self.failed_reads
-                .report(error, || FailedRead::new(hashes, after, limit));
+                .report(error, || FailedRead::new(hashes, after, TRANSFER_LIMIT));
         })
     }
 

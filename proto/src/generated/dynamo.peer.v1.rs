@@ -854,6 +854,9 @@ pub struct FetchResponse {
     /// As in PageResponse. Set only for a `bulk` request.
     #[prost(bool, tag = "4")]
     pub congested: bool,
+    /// As in PageResponse. Set only for a `bulk` request.
+    #[prost(uint32, tag = "5")]
+    pub pause_ms: u32,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct Fetched {
@@ -896,6 +899,10 @@ pub struct PageResponse {
     /// True if bulk work is delaying the responder's clients, so that the requester should slow down.
     #[prost(bool, tag = "3")]
     pub congested: bool,
+    /// The time that the requester should wait before its next request, so that all requesters together keep to
+    /// the responder's `background.bytesPerSMax`.
+    #[prost(uint32, tag = "4")]
+    pub pause_ms: u32,
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct StoreRequest {

@@ -171,9 +171,8 @@ impl BackgroundQueue {
         let Some(active) = state.as_mut() else { return };
         if self.is_paced() {
             let is_read = matches!(demand.kind, DemandKind::Read | DemandKind::Watch);
-            let keys = if is_read { 1 } else { KEYS_PER_WRITE };
-            self.wait_for_start(keys + demand.value_bytes / BYTES_PER_KEY, active.pause_max)
-                .await;
+            let keys = weight(!is_read) + demand.value_bytes / BYTES_PER_KEY;
+            self.wait_for_start(keys, active.pause_max).await;
         }
         active.keys_left -= 1;
         if active.keys_left == 0 {
@@ -222,7 +221,13 @@ impl Drop for LatencySample<'_> {
         );
         let load = detector.lock().on_request(self.started.elapsed(), now_ms);
         self.queue.local_load.report(load, now_ms);
-        let keys = if self.is_write { KEYS_PER_WRITE } else { 1 };
-        self.queue.application_keys.fetch_add(keys, Relaxed);
+        self.queue
+            .application_keys
+            .fetch_add(weight(self.is_write), Relaxed);
     }
+}
+
+/// Returns the number of keys that a request for one key counts as.
+fn weight(is_write: bool) -> usize {
+    if is_write { KEYS_PER_WRITE } else { 1 }
 }

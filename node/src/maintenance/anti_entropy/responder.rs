@@ -154,7 +154,7 @@ pub(crate) async fn fetch(
     };
     let mut bytes = 0;
     for key in request.keys {
-        if bytes > response_bytes(maintenance) {
+        if bytes > TRANSFER_BYTES_MAX {
             break;
         }
         let data_key = parse_key(key.position.clone())?;
@@ -177,13 +177,11 @@ pub(crate) async fn fetch(
         }
         response.fetched.push(Fetched { result });
     }
-    maintenance.throttle.pace_response(bytes).await;
-    response.congested = request.bulk && maintenance.throttle.on_bulk_served(bytes as u64);
+    if request.bulk {
+        let backpressure = maintenance.throttle.on_bulk_served(bytes as u64);
+        (response.congested, response.pause_ms) = (backpressure.is_congested, backpressure.pause_ms);
+    }
     Ok(response)
-}
-
-fn response_bytes(maintenance: &Maintenance) -> usize {
-    maintenance.throttle.response_bytes_max().min(TRANSFER_BYTES_MAX)
 }
 
 fn fetch_result(
@@ -214,7 +212,7 @@ pub(crate) async fn page(maintenance: &Maintenance, request: PageRequest) -> Res
     };
     let page = maintenance
         .replica
-        .encoded_page(PartitionId(request.partition), after, response_bytes(maintenance))
+        .encoded_page(PartitionId(request.partition), after)
         .await;
     let page = page.map_err(|error| Failure::new(Reason::Storage, error.to_string()))?;
     let bytes: usize = page
@@ -222,14 +220,15 @@ pub(crate) async fn page(maintenance: &Maintenance, request: PageRequest) -> Res
         .iter()
         .map(|(key, state)| key.len() + state.len())
         .sum();
-    maintenance.throttle.pace_response(bytes).await;
+    let backpressure = maintenance.throttle.on_bulk_served(bytes as u64);
     let states = page.records.into_iter();
     Ok(PageResponse {
         states: states
             .map(|(position, state)| StoredState { position, state })
             .collect(),
         next: page.next.unwrap_or_default(),
-        congested: maintenance.throttle.on_bulk_served(bytes as u64),
+        congested: backpressure.is_congested,
+        pause_ms: backpressure.pause_ms,
     })
 }
 

@@ -303,9 +303,7 @@ impl RegionExchange<'_> {
             keys.push(anti_entropy::fetch_key(position, known));
         }
         let pulled = pull(replica, self.link, slot, &self.member, &keys, Pace::Bulk).await?;
-        if pulled.is_source_congested {
-            throttle.on_source_congested();
-        }
+        throttle.on_backpressure(Task::Exchange, pulled.is_source_congested, pulled.pause_ms);
         throttle
             .acquire_at(Pace::Bulk, Task::Exchange, 0, pulled.bytes)
             .await;

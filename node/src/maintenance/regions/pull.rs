@@ -30,6 +30,8 @@ pub(super) struct PulledRecords {
     pub(super) is_source_suspect: bool,
     /// True if bulk work is delaying the source's clients.
     pub(super) is_source_congested: bool,
+    /// The time that the source wants bulk work to wait before its next request.
+    pub(super) pause_ms: u32,
     pub(super) bytes: u64,
 }
 
@@ -108,6 +110,7 @@ pub(super) async fn pull(
         results,
         is_source_suspect: response.suspect,
         is_source_congested: response.congested,
+        pause_ms: response.pause_ms,
         bytes,
     })
 }

@@ -156,10 +156,7 @@ impl LocalReplica {
         let suspect = self.trust.partitions_suspect();
         let mut summary =
             format!("suspect: {suspect} partitions still have to be recovered from other members");
-        let remaining_ms = self
-            .trust
-            .with_recovery(|recovery| recovery.remaining_ms(dynamo_clock::monotonic_ms()));
-        summary += &self.describe_transfer(self.cluster.rings.unless_stalled(remaining_ms.flatten()));
+        summary += &self.describe_transfer(self.recovery_remaining_ms());
         match self.trust.with_recovery(|recovery| recovery.progress().stuck) {
             None | Some(0) => summary,
             Some(stuck) => format!("{summary}; {}", self.stuck_remedy(stuck)),

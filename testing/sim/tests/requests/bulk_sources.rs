@@ -1,4 +1,4 @@
-//! The source of bulk work reports when its own clients are delayed.
+//! The source of bulk work slows its requesters down, for the sake of its clients and of its cap.
 
 use std::{cell::Cell, time::Duration};
 
@@ -6,9 +6,9 @@ use bytes::Bytes;
 use dynamo_core::{formats::FORMATS, listing::Position};
 use dynamo_proto::peer::{FetchKey, FetchRequest, Header, peer_client::PeerClient};
 use futures::future::{join, join_all};
-use tokio::time::sleep;
+use tokio::time::{Instant, sleep};
 
-use super::harness::{CLUSTER_ID, ClusterOptions, channel, id, put, run};
+use super::harness::{CLUSTER_ID, ClusterOptions, channel, id, put, run, wait_until};
 
 const WRITERS: usize = 32;
 
@@ -59,5 +59,37 @@ fn bulk_fetch_reports_that_the_clients_of_its_source_are_delayed() {
             is_finished.set(true);
         };
         join(join_all(writers), fetches).await;
+    });
+}
+
+#[test]
+fn copy_keeps_to_the_cap_of_its_sources() {
+    const VALUE_BYTES: u64 = 100_000;
+    const RECORDS: u64 = 40;
+    const CAP: u64 = 200_000;
+    let options = ClusterOptions {
+        nodes: 3,
+        configure: |config| {
+            config.background.bytes_per_s_max = (config.advertise_host != id(2)).then_some(CAP);
+        },
+    };
+    run(options, 1, |cluster| async move {
+        let value = "x".repeat(VALUE_BYTES as usize);
+        for number in 0..RECORDS {
+            cluster
+                .kv(0)
+                .put(put(&number.to_string(), &value, 3))
+                .await
+                .unwrap();
+        }
+        cluster.wipe(2).await;
+        let started = Instant::now();
+        wait_until("all records are copied", || async {
+            cluster.metric(2, "dynamo_pulled_bytes_total").await >= RECORDS * VALUE_BYTES
+        })
+        .await;
+        // Two sources need ten seconds, less the responses that they send before the first pause.
+        let elapsed = started.elapsed();
+        assert!(elapsed >= Duration::from_secs(7), "{elapsed:?}");
     });
 }
