@@ -656,5 +656,11 @@ impl Config {
     }
 }
 
+/// Returns true if the process runs on Kubernetes, which sets this variable in every container:
+/// <https://kubernetes.io/docs/tasks/run-application/access-api-from-pod/>
+pub(crate) fn is_in_pod() -> bool {
+    std::env::var_os("KUBERNETES_SERVICE_HOST").is_some()
+}
+
 #[cfg(test)]
 mod tests;

@@ -18,6 +18,8 @@ mod plaintext;
 
 mod regions;
 
+pub(crate) mod tls_marker;
+
 mod token;
 
 use std::{
@@ -146,15 +148,25 @@ impl Security {
         self.dir.is_some()
     }
 
+    /// Records in `data_dir` whether the cluster requires TLS. Blocks on disk I/O.
+    pub(crate) fn update_marker(&self, data_dir: &Path) {
+        if let Some(revision) = self.current.load_full() {
+            tls_marker::update(data_dir, revision.loaded.policy.step);
+        }
+    }
+
     /// Reloads the security directory periodically, and calls `on_reload` after each change. Returns at once
     /// if there is no such directory.
-    pub(crate) async fn reload_periodically(self: Arc<Self>, on_reload: impl Fn()) {
+    pub(crate) async fn reload_periodically(self: Arc<Self>, data_dir: PathBuf, on_reload: impl Fn()) {
         while self.is_enabled() {
             tokio::time::sleep(clock::until_next_tick(POLL_INTERVAL)).await;
             let security = Arc::clone(&self);
             let reloaded = tokio::task::spawn_blocking(move || security.reload());
             if reloaded.await.unwrap_or(false) {
                 on_reload();
+                // Not awaited, so that a hung data disk does not stop the reloads.
+                let (security, data_dir) = (Arc::clone(&self), data_dir.clone());
+                tokio::task::spawn_blocking(move || security.update_marker(&data_dir));
             }
         }
     }

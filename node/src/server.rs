@@ -62,7 +62,7 @@ use crate::{
         regions::Regions,
         releases,
     },
-    config::Config,
+    config::{Config, is_in_pod},
     coordinator::Coordinator,
     faults::Faults,
     host::{Host, Machine, limits, local_connect_address},
@@ -74,7 +74,7 @@ use crate::{
     net::{BoundedListener, Connection},
     process::supervisor::Supervisor,
     replica::LocalReplica,
-    security::{Port, Security},
+    security::{Port, Security, tls_marker},
     telemetry::metrics::Metrics,
     throttle::Throttle,
     watch::Watches,
@@ -146,6 +146,10 @@ pub async fn start(mut config: Config) -> anyhow::Result<RunningNode> {
         config.regions.listen.is_none() || config.security_dir.is_some(),
         "--region-listen needs --security-dir, because regions authenticate each other with TLS"
     );
+    // In a pod, the operator derives the flag from the manifest, and the marker file is out of reach.
+    if config.security_dir.is_none() && !is_in_pod() {
+        tls_marker::check_plaintext_allowed(&config.data_dir)?;
+    }
     limits::cap_connections(&mut config.limits);
     start_on(Machine, config).await
 }
@@ -158,6 +162,7 @@ pub async fn start_on<H: Host>(host: H, config: Config) -> anyhow::Result<Runnin
     let security = Security::open(config.security_dir.as_deref())?;
     let mut listeners = Listeners::bind(&host, &config).await?;
     let (stores, storage_config) = (host.open(&config).await?, config.clone());
+    security.update_marker(&config.data_dir);
     let budget = MemoryBudget::new(MemoryLimit::new(host.memory_limit()), &config);
     tracing::info!(?budget, "memory budget in bytes");
     let (host, faults) = (Arc::new(host), Faults::new(config.enable_faults));
@@ -430,7 +435,7 @@ impl RunningNode {
         self.publish_readiness(is_ready);
         maintenance::start(&api.maintenance, &api.coordinator, &self.tasks);
         let cluster = Arc::clone(&api.cluster);
-        let reloads = Arc::clone(&api.security).reload_periodically(move || {
+        let reloads = Arc::clone(&api.security).reload_periodically(config.data_dir.clone(), move || {
             cluster.peers.reset_connections();
             cluster.regions.refresh();
         });

@@ -1,6 +1,8 @@
 //! Detects the memory limit of this process.
 
-use std::{env, fs, path::Path};
+use std::{fs, path::Path};
+
+use crate::config::is_in_pod;
 
 /// The memory that the process may use.
 #[derive(Debug, Clone, Copy)]
@@ -17,12 +19,9 @@ pub(crate) enum MemoryLimit {
 impl MemoryLimit {
     /// Determines the memory available to the process. `limit` is its cgroup limit in bytes, if it has one.
     pub(crate) fn new(limit: Option<usize>) -> Self {
-        // Kubernetes sets this variable in every container:
-        // https://kubernetes.io/docs/tasks/run-application/access-api-from-pod/
-        let in_pod = env::var_os("KUBERNETES_SERVICE_HOST").is_some();
         match (limit, machine_bytes()) {
             (Some(limit), _) => Self::Limited(limit),
-            (None, Some(machine)) if !in_pod => Self::Machine(machine),
+            (None, Some(machine)) if !is_in_pod() => Self::Machine(machine),
             (None, _) => Self::Unknown,
         }
     }

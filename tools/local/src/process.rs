@@ -73,6 +73,8 @@ impl Process {
                 command.env_remove(name);
             }
         }
+        // The same data may be started with and without TLS.
+        let _ = std::fs::remove_file(dir.join("data").join(dynamo_tls::nodes::TLS_MARKER));
         command
             .args(["--nodes-sharing-memory", &start.nodes.to_string()])
             .arg("--data-dir")

@@ -26,6 +26,8 @@ use crate::{
 /// The file in a node's security directory that holds the [`Policy`] as JSON: the TLS migration step, the
 /// settings for token verification, and the access grants.
 pub const POLICY: &str = "security.json";
+/// The file in a node's data directory that shows that its cluster requires TLS.
+pub const TLS_MARKER: &str = "requires-tls";
 /// The optional file in a node's security directory that overrides the policy's TLS migration step
 /// ([`TlsStep`]). Older releases ignore this file, so it can name a step that they do not know.
 pub const STEP: &str = "step";
