@@ -50,6 +50,8 @@ pub struct NodeReport {
     pub not_ready_reason: String,
     /// Number of hints on the node: writes that it stores for unreachable members until it can deliver them.
     pub hints: u64,
+    /// The members that were declared dead, and whose writes the node still accepts if they return.
+    pub awaited_dead: Vec<String>,
     /// Number of the node's partitions that may lack acknowledged writes. The node serves no reads for these
     /// partitions until they have recovered.
     pub partitions_suspect: u32,
@@ -465,6 +467,11 @@ fn parse_report(node: IpAddr, status: pb::StatusResponse) -> Result<NodeReport, 
         formats_written: status.formats_written,
         not_ready_reason: status.not_ready_reason,
         hints: status.hints,
+        awaited_dead: status
+            .awaited_dead
+            .into_iter()
+            .map(|member| member.member_id)
+            .collect(),
         partitions_suspect: status.partitions_suspect,
         conditions,
         unreached: status

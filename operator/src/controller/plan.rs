@@ -440,7 +440,7 @@ impl Planner<'_> {
             .filter(|member| member.in_ring)
             .map(MemberView::ring)
             .collect();
-        let outdated = self.members.iter().any(|member| self.outdated(member).is_some());
+        let outdated = counted().any(|member| self.outdated(member).is_some());
         let outdated = outdated || self.are_templates_changing();
         let state = match (valid, rings.len() <= 1, outdated) {
             (false, ..) => self.waiting(),

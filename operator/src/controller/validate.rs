@@ -415,12 +415,12 @@ fn pods(observed: &Observed, rings: &Rings, zone: &ZoneLayout) -> u32 {
 }
 
 /// Returns true if the member's pod can be removed: the remaining members confirm that no ring lists the
-/// member, and it reports no undelivered hints.
+/// member and that they expect no writes from it, and it reports no undelivered hints.
 pub fn can_remove_pod(observed: &Observed, rings: &Rings, member: &str) -> bool {
     let report = observed
         .reports
         .get(member)
         .and_then(|response| response.as_ref().ok());
     let has_hints = report.is_some_and(|report| report.member_id == member && report.hints > 0);
-    rings.is_released(member) && !has_hints
+    rings.is_released(member) && !rings.awaits(member) && !has_hints
 }

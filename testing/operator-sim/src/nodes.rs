@@ -334,6 +334,7 @@ impl State {
             zone,
             ring_epoch: ring.map_or(0, Ring::epoch),
             ring_hash: ring.map_or(0, Ring::hash),
+            awaited_dead: Vec::new(),
             release: "0.1.0".into(),
             formats_written: match ring {
                 _ if is_old => 0,

@@ -106,6 +106,8 @@ pub struct Rings {
     pub settled: bool,
     /// All members of any ring that a member of the base ring reported, including stale reports.
     listed: BTreeSet<String>,
+    /// The dead members that a member of the base ring still waits for.
+    awaited: BTreeSet<String>,
 }
 
 /// The steps of a ring transition, in order.
@@ -138,7 +140,14 @@ impl Rings {
             listed.extend(report.kept_members.iter().cloned());
         }
         listed.extend(versions.into_iter().flat_map(|version| lists.members(version)));
+        let reports = base
+            .members
+            .iter()
+            .filter_map(|member| observed.reports.get(member)?.as_ref().ok());
         Self {
+            awaited: reports
+                .flat_map(|report| report.awaited_dead.iter().cloned())
+                .collect(),
             settled: base_reports.len() > base.members.len() / 2 && base_reports.iter().all(agrees),
             change: change(&report, &base, &lists),
             listed,
@@ -150,6 +159,11 @@ impl Rings {
     pub fn lists(&self, member: &str) -> bool {
         let proposed = self.change.as_ref().map(|change| &change.ring.members);
         self.listed.contains(member) || proposed.is_some_and(|members| members.contains(member))
+    }
+
+    /// Returns true if the member was declared dead, and may still return with acknowledged writes.
+    pub fn awaits(&self, member: &str) -> bool {
+        self.awaited.contains(member)
     }
 
     /// Returns true if removing the member could lose data: a ring lists it, or no ring was reported.

@@ -41,7 +41,8 @@ impl Planner<'_> {
     /// it is [safe](disruption). Returns `None` if no pod can be updated now, as during a ring
     /// transition, which would have to wait for each restart.
     pub(super) fn restart(&self) -> Option<(Step, ReconcileState)> {
-        if self.cluster.rings.change.is_some() || self.members.iter().any(|member| self.is_stranded(member)) {
+        let is_stranded = |member: &MemberView| member.counts_for_health() && self.is_stranded(member);
+        if self.cluster.rings.change.is_some() || self.members.iter().any(is_stranded) {
             return None;
         }
         let outdated: Vec<(&MemberView, Outdated)> = self

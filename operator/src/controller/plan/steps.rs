@@ -182,7 +182,9 @@ impl Planner<'_> {
 
     /// Returns the members whose volumes are confirmed lost, each with the action to take.
     fn lost(&self) -> impl Iterator<Item = (&MemberView<'_>, LostVolumeAction)> {
-        self.members.iter().filter_map(|member| {
+        // A member that has left needs no new volume.
+        let members = self.members.iter().filter(|member| member.counts_for_health());
+        members.filter_map(|member| {
             let loss = self.lost_volume(member)?;
             Some((member, self.lost_volume_action(member, &loss)))
         })
@@ -394,7 +396,16 @@ impl Planner<'_> {
             return self.terminating_pods();
         };
         let hints = first.report.map_or(0, |report| report.hints);
-        let message = if hints > 0 {
+        let message = if self.cluster.rings.awaits(&first.id) {
+            format!(
+                "{} was declared dead, and keeps its pod so that it can hand off its writes if it returns. If its \
+                 disk is destroyed, run: dynamoctl --cluster {}/{} forget {}",
+                first.label(),
+                self.cluster.namespace,
+                self.cluster.name,
+                first.id
+            )
+        } else if hints > 0 {
             format!(
                 "{} has left the ring, but still stores {hints} hints for other members. Its pod is \
                  removed after they are delivered",

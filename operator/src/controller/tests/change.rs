@@ -143,6 +143,25 @@ fn members_leave_ring_before_their_pods_are_removed() {
     );
 }
 
+#[test]
+fn dead_member_keeps_its_pod_while_another_member_waits_for_its_writes() {
+    let mut world = World::serving(json!({"members": 5}));
+    world.spec(&json!({"members": 3}));
+    world.settle();
+    world
+        .observed
+        .reports
+        .insert("demo-b-1".into(), Err("timed out".into()));
+    world.report("demo-c-0", |report| report.awaited_dead = vec!["demo-b-1".into()]);
+    assert_eq!(world.pods(), sets(&[1, 2, 1]));
+    let ReconcileState::Progressing("RemovingPods", reason) = world.plan().1 else {
+        panic!()
+    };
+    assert!(reason.ends_with("shop/demo forget demo-b-1"), "{reason}");
+    world.report("demo-c-0", |report| report.awaited_dead.clear());
+    assert_eq!(world.pods(), sets(&[1, 1, 1]));
+}
+
 /// A missing response never counts as confirmation that a member has left.
 #[test]
 fn pod_removal_requires_current_confirmation_from_majority() {

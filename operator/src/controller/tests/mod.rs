@@ -294,6 +294,7 @@ pub(super) fn unassigned() -> NodeReport {
         formats_written: FORMATS,
         not_ready_reason: "unassigned".into(),
         hints: 0,
+        awaited_dead: Vec::new(),
         partitions_suspect: 0,
         conditions: Conditions::NONE,
         unreached: Vec::new(),

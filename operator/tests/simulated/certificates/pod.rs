@@ -40,6 +40,7 @@ impl Pod {
             formats_written: FORMATS,
             not_ready_reason: String::new(),
             hints: 0,
+            awaited_dead: Vec::new(),
             partitions_suspect: 0,
             unreached: Vec::new(),
             data_bytes: 0,
