@@ -71,8 +71,8 @@ pub(crate) enum Reason {
     StaleRing,
     /// FAILED_PRECONDITION: the planned ring change is out of date, or this node cannot propose it now.
     StalePlan,
-    /// FAILED_PRECONDITION: the client may not read this bucket's replicas directly, because the bucket holds
-    /// CRDTs or uses blocking read repair. A node must coordinate the read.
+    /// FAILED_PRECONDITION: the client may not read this bucket's replicas directly, because the key holds
+    /// a CRDT, or the bucket's N or W is changing. A node must coordinate the read.
     NodesOnly,
     /// FAILED_PRECONDITION: a member runs an older release, or its release is unknown.
     OlderRelease,

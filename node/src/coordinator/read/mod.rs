@@ -37,6 +37,9 @@ use crate::{
 /// The default limit of gRPC libraries on the size of a received message.
 pub(super) const REPLY_BYTES: u32 = 4 << 20;
 
+/// The key with which the client libraries request a bucket's rules from `ReplicaGet`.
+const RULES_PROBE_KEY: &[u8] = b"\0";
+
 /// Serves a get and records its metrics.
 ///
 /// # Errors
@@ -90,7 +93,8 @@ pub(crate) async fn replica_get(
     let key = convert::record_key(&request.bucket, &request.key)?;
     let deadline = Deadline::from_timeout(None, replica.config.limits.request_timeout_ms);
     let policy = policies::get(replica, key.bucket(), request.bucket_version, deadline).await?;
-    if replica.is_widened(&rings, key.bucket()) {
+    let is_widened = replica.is_widened(&rings, key.bucket());
+    if is_widened && request.key != RULES_PROBE_KEY {
         let message = "the bucket's N or W is changing; get the key from a node instead of coordinating the read in \
                        the client";
         return Err(Failure::new(Reason::NodesOnly, message));
@@ -116,7 +120,7 @@ pub(crate) async fn replica_get(
     }
     Ok(v1::ReplicaGetResponse {
         state: read.state.map(|state| state.without_head().encode()),
-        suspect: read.suspect,
+        suspect: read.suspect || is_widened,
         ring_epoch: rings.epoch(),
         primary: rings.is_primary(&key),
         rules: Some(rules),

@@ -6,7 +6,9 @@ use dynamo_proto::admin::{
     Bucket, CommitRequest, HandHintsRequest, ListBucketsRequest, PauseTaskRequest, PreferenceListRequest,
     RingTarget, SetBucketRequest, TargetMember, TasksRequest, TransitionRequest, backup_client::BackupClient,
 };
-use dynamo_proto::v1::{EnsureBucketRequest, ListKeysRequest, ensure_bucket_request::Conflict};
+use dynamo_proto::v1::{
+    EnsureBucketRequest, ListKeysRequest, ReplicaGetRequest, ensure_bucket_request::Conflict,
+};
 use dynamo_sim::host::{
     self,
     net::LinkFault::{Cut, HoldGossip, HoldReplicas, Slow},
@@ -72,6 +74,29 @@ async fn set_quorum(cluster: &Cluster, replicas: u32, write_quorum: u32) {
     });
     let request = SetBucketRequest { bucket, limits: None };
     cluster.admin(0).set_bucket(request).await.unwrap();
+}
+
+#[test]
+fn libraries_can_read_the_conflict_rule_while_the_write_quorum_changes() {
+    let options = ClusterOptions {
+        nodes: 3,
+        configure: |config| config.background.exchange_interval_ms = 3_600_000,
+    };
+    run(options, 1, |cluster| async move {
+        set_quorum(&cluster, 3, 2).await;
+        cluster.kv(0).put(put("key", "v", 2)).await.unwrap();
+        set_quorum(&cluster, 3, 3).await;
+        let read = async |key: &'static str| {
+            let request = ReplicaGetRequest {
+                key: key.into(),
+                ..ReplicaGetRequest::default()
+            };
+            cluster.kv(0).replica_get(request).await
+        };
+        assert_eq!(read("key").await.unwrap_err().code(), Code::FailedPrecondition);
+        let probe = read("\0").await.unwrap().into_inner();
+        assert!(probe.suspect && !probe.rules.unwrap().last_write_wins);
+    });
 }
 
 async fn assert_joiner_finds(cluster: &Cluster, keys: impl Iterator<Item = u32>) {
