@@ -35,6 +35,8 @@ use crate::{
 /// The interval of a watch's `Alive` heartbeat events, as documented in `kv.proto`. Authorization is
 /// rechecked at the same interval.
 const ALIVE_INTERVAL: Duration = Duration::from_secs(2);
+/// The number of heartbeats in a row at which a node must be cut off from its peers before it ends a watch.
+const CUT_OFF_HEARTBEATS: u32 = 3;
 /// The time that a client has to read the rest of an ended watch before its connection is closed.
 const CLOSE_GRACE: Duration = Duration::from_secs(5);
 /// The estimated memory of a watcher: its state, its task and its stream.
@@ -81,6 +83,8 @@ struct Watcher {
     catching_up: oneshot::Receiver<Result<(), Failure>>,
     cursor: Option<Cursor>,
     alive: Pin<Box<Sleep>>,
+    /// The number of heartbeats in a row at which this node was cut off from its peers.
+    cut_off_heartbeats: u32,
     lifetime: WatchLifetime,
     _slot: WatchSlot,
 }
@@ -170,6 +174,7 @@ pub(crate) async fn open(
         subscription,
         cursor: None,
         alive: Box::pin(sleep_until(Instant::now())),
+        cut_off_heartbeats: 0,
         lifetime,
         _slot: slot,
     };
@@ -305,6 +310,18 @@ impl Watcher {
                 _ => failure,
             })?;
         let coverage = feed.coverage(&self.watches.replica, &topic.target)?;
+        // Every acknowledged write is then on other nodes, and this watch would miss it.
+        let is_cut_off = !coverage.is_sufficient && !coverage.has_write_quorum;
+        self.cut_off_heartbeats = if is_cut_off {
+            self.cut_off_heartbeats + 1
+        } else {
+            0
+        };
+        if self.cut_off_heartbeats >= CUT_OFF_HEARTBEATS {
+            return Err(watch_again(
+                "this node cannot reach enough members to receive all changes",
+            ));
+        }
         if self.lifetime.ends_at.is_some_and(|at| at <= Instant::now()) {
             if coverage.is_sufficient || !coverage.has_write_quorum {
                 return Err(watch_again("this watch has reached the maximum connection age"));

@@ -434,13 +434,13 @@ async fn watch_outlives_the_connection_age_until_it_can_be_resumed() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn watch_on_an_isolated_node_ends_at_the_connection_age() {
+async fn watch_on_an_isolated_node_ends_without_an_age_limit() {
     let spec = ClusterSpec {
-        configure: |config| config.limits.connection_age_s = 1,
+        configure: |config| config.limits.connection_age_s = 0,
         ..ClusterSpec::new(3, 0)
     };
     let mut cluster = Cluster::start(spec).await;
-    // With R = 1, the watch can start after the peers have stopped, so it cannot reach its age limit earlier.
+    // With R = 1, the watch can start after the peers have stopped.
     let policy = Bucket {
         name: "default".into(),
         read_quorum: 1,
