@@ -7,7 +7,7 @@ use std::{
 };
 
 use dynamo_clock as clock;
-use dynamo_core::{admission::Pace, anti_entropy::PullResult, mutant, types::MemberId};
+use dynamo_core::{admission::Pace, anti_entropy::PullResult, health::Use, mutant, types::MemberId};
 use dynamo_proto::peer::{FetchKey, FetchRequest, StoreRequest, StoredState, fetched::Result as FetchResult};
 use dynamo_storage::DataKey;
 use futures::future::join_all;
@@ -36,8 +36,8 @@ pub(super) struct PulledRecords {
 }
 
 /// Pulls `keys` from `member` of a region, as many as fit in one response. A record counts as merged once it is
-/// on the disks of a write quorum, which must include this node if it is a primary. The error describes the
-/// cause.
+/// on the disks of a write quorum. For bulk work, which compares this node's records, the quorum must include this
+/// node if it is a primary. The error describes the cause.
 pub(super) async fn pull(
     replica: &LocalReplica,
     link: &RemoteRegion,
@@ -101,7 +101,7 @@ pub(super) async fn pull(
     let merged = results
         .iter_mut()
         .filter(|result| matches!(result, PullResult::Merged { .. }));
-    for (result, is_stored) in merged.zip(store_on_primaries(replica, &records).await?) {
+    for (result, is_stored) in merged.zip(store_on_primaries(replica, &records, pace).await?) {
         if !is_stored {
             *result = PullResult::Failed;
         }
@@ -123,7 +123,11 @@ pub(super) fn all_primaries<'a>(rings: &'a ActiveRings, key: &DataKey) -> BTreeS
 
 /// Sends each record to its reachable primaries, and returns whether it is on a write quorum. Anti-entropy
 /// within the region updates the other primaries.
-async fn store_on_primaries(replica: &LocalReplica, records: &[StoredState]) -> Result<Vec<bool>, String> {
+async fn store_on_primaries(
+    replica: &LocalReplica,
+    records: &[StoredState],
+    pace: Pace,
+) -> Result<Vec<bool>, String> {
     let cluster = &replica.cluster;
     let rings = cluster.serving_rings().map_err(|failure| failure.message)?;
     let (_operation, rings) = &cluster.rings.begin_operation(&rings);
@@ -144,9 +148,11 @@ async fn store_on_primaries(replica: &LocalReplica, records: &[StoredState]) -> 
     let stores = requests.iter().map(|((member, _), indexes)| async move {
         let states = indexes.iter().map(|index| records[*index].clone()).collect();
         if *member == rings.me() {
-            return responder::store(&replica.records, StoreRequest { header: None, states })
-                .await
-                .is_ok();
+            // A stalled disk would hold up the records that the other primaries can store.
+            return replica.permits(Use::Write)
+                && responder::store(&replica.records, StoreRequest { header: None, states })
+                    .await
+                    .is_ok();
         }
         let Some(to) = cluster
             .membership
@@ -170,7 +176,7 @@ async fn store_on_primaries(replica: &LocalReplica, records: &[StoredState]) -> 
         }
     }
     let is_stored = |(key, holders): (&DataKey, &BTreeSet<&MemberId>)| {
-        (holders.contains(rings.me()) || !rings.is_primary(key))
+        (pace == Pace::Routine || holders.contains(rings.me()) || !rings.is_primary(key))
             && quorums::covers_key(cluster, rings, key, holders)
     };
     Ok(keys.iter().zip(&holders).map(is_stored).collect())

@@ -6,8 +6,9 @@ use dynamo_sim::host::{self, net};
 
 use self::{
     keys::{KINDS, Kind},
-    region::{GRACE_MS, Region},
+    region::{GRACE_MS, Node, Region},
 };
+use super::harness::{get, put};
 
 mod keys;
 mod region;
@@ -154,6 +155,38 @@ fn isolated_rolled_back_node_keeps_its_snapshot_time_and_updates_no_old_counter(
         assert!(status.message().contains("not stale"), "{status}");
         // The snapshot may lack the last timestamp, which is not synced.
         assert!(node.snapshot_time_ms() <= snapshot_ms);
+    };
+    host::run(1, SWEEP_MS, Box::pin(scenario)).unwrap();
+}
+
+/// Each node stalls in turn, because the load balancer decides which of them receives the notifications.
+#[test]
+fn writes_reach_a_region_in_which_one_disk_is_stalled() {
+    const STALL_MS: u64 = 30_000;
+    let scenario = async {
+        let regions = [0, 1].map(|index| Region::start(index, 2));
+        for region in &regions {
+            region.bootstrap().await;
+        }
+        let [target, source] = &regions;
+        for stalled in 0..3 {
+            target.wait_healthy().await;
+            source.wait_healthy().await;
+            target.nodes[stalled].stall_disk(STALL_MS);
+            // A node notices a stall only when it writes.
+            let write = async |node: &Node, key: &str| node.kv().put(put(key, "v", 2)).await.unwrap();
+            write(&target.nodes[(stalled + 1) % 3], &format!("local-{stalled}")).await;
+            host::sleep(STALL_MS / 2).await;
+            let keys: Vec<String> = (0..12).map(|number| format!("{stalled}-{number}")).collect();
+            for (key, node) in keys.iter().zip(source.nodes.iter().cycle()) {
+                write(node, key).await;
+            }
+            host::sleep(2000).await;
+            for key in &keys {
+                let found = target.nodes[(stalled + 1) % 3].kv().get(get(key)).await;
+                assert!(found.is_ok(), "{key}: {found:?}");
+            }
+        }
     };
     host::run(1, SWEEP_MS, Box::pin(scenario)).unwrap();
 }

@@ -60,6 +60,10 @@ impl Node {
         host::kill(self.computer);
     }
 
+    pub(super) fn stall_disk(&self, ms: u64) {
+        self.volume.data.faults().stalled_until_ms = host::now_ms() + ms;
+    }
+
     /// Takes a snapshot of the running node's disk. The returned function restarts the node from it.
     pub(super) fn snapshot(&self) -> impl FnOnce() {
         let snapshot = self.volume.snapshot();
