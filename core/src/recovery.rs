@@ -84,8 +84,8 @@ pub struct Recovery {
     rollback: Option<RolledBackStore>,
     /// Suspect members that have reported that their stores were rolled back.
     rolled_back_members: BTreeSet<MemberId>,
-    /// Number of exchanges that have counted towards recovery since this process started.
-    counted_exchanges: u64,
+    /// Number of partitions whose first exchange has counted since this process started. It moves nearly all data.
+    copied_partitions: u64,
     /// Members that have responded before, each with the time since which it has been unavailable, if it is.
     responsive_members: BTreeMap<MemberId, Option<u64>>,
 }
@@ -138,7 +138,7 @@ impl Recovery {
             legacy_restore: None,
             rollback: None,
             rolled_back_members: BTreeSet::new(),
-            counted_exchanges: 0,
+            copied_partitions: 0,
             responsive_members: BTreeMap::new(),
         }
     }
@@ -353,6 +353,7 @@ impl Recovery {
         if started_ms < self.earliest_ms || !partition.others.contains(source) {
             return false;
         }
+        let is_first = !partition.is_copied();
         if report.complete {
             partition.pulled.insert(source.clone());
         } else if !report.merged
@@ -362,7 +363,7 @@ impl Recovery {
         }
         partition.update_recovered();
         partition.recovered |= is_rolled_back && partition.has_merged_all_replicas();
-        self.counted_exchanges += 1;
+        self.copied_partitions += u64::from(is_first);
         true
     }
 
@@ -466,14 +467,16 @@ impl Recovery {
     /// Estimates the time until all recoverable data has been pulled, from the rate so far. Returns `None` if
     /// there is no estimate yet.
     pub fn remaining_ms(&self, now_ms: u64) -> Option<u64> {
-        let remaining = |partition: &PartitionRecovery| {
-            let remaining = partition.needed.saturating_sub(partition.pulled.len());
-            remaining.min(partition.candidate_count())
+        let has_work = |partition: &&PartitionRecovery| {
+            !partition.recovered
+                && partition.pulled.len() < partition.needed
+                && partition.candidate_count() > 0
         };
-        let pending = self.partitions.values().filter(|partition| !partition.recovered);
-        let remaining = pending.map(remaining).sum::<usize>() as u64;
+        let pending = || self.partitions.values().filter(has_work);
+        let uncopied = pending().filter(|partition| !partition.is_copied()).count();
+        let remaining = uncopied.max(pending().take(1).count()) as u64;
         let elapsed_ms = now_ms.checked_sub(self.earliest_ms)?;
-        (remaining * elapsed_ms).checked_div(self.counted_exchanges)
+        (remaining * elapsed_ms).checked_div(self.copied_partitions)
     }
 
     /// Returns the earliest time at which the recovering store may start pulling data from peers.
@@ -575,6 +578,10 @@ impl Recovery {
 }
 
 impl PartitionRecovery {
+    fn is_copied(&self) -> bool {
+        !self.pulled.is_empty() || !self.merged.is_empty()
+    }
+
     /// Returns the primaries that still need to be pulled from and satisfy `is_available`.
     fn sources<'a>(
         &'a self,

@@ -34,6 +34,8 @@ pub struct RingSync {
     promotions: BTreeSet<PartitionId>,
     /// The partitions of which one source has been avoided.
     rerouted: BTreeSet<PartitionId>,
+    /// The partitions that have been pulled from one of several sources.
+    copied: BTreeSet<PartitionId>,
     partitions: usize,
 }
 
@@ -44,17 +46,20 @@ pub struct SyncProgress {
     pub partitions: usize,
     /// Number of partitions that the member has fully pulled for the proposed ring.
     pub done: usize,
+    /// Like `done`, but includes the partitions that have been pulled from only some of their sources. The first
+    /// pull moves nearly all data.
+    pub copied: usize,
 }
 
 impl SyncProgress {
     /// Estimates the remaining time to pull the member's partitions for the proposed ring, from `elapsed_ms`,
-    /// the time since the first exchange started. Returns `None` until 5% of the partitions are done.
+    /// the time since the first exchange started. Returns `None` until 5% of the partitions are copied.
     pub fn remaining_ms(self, elapsed_ms: u64) -> Option<u64> {
-        let (done, remaining) = (self.done as u64, (self.partitions - self.done) as u64);
-        if remaining == 0 {
+        if self.done == self.partitions {
             return Some(0);
         }
-        (done > 0 && self.done * 20 >= self.partitions).then(|| elapsed_ms.saturating_mul(remaining) / done)
+        let (copied, remaining) = (self.copied as u64, (self.partitions - self.copied).max(1) as u64);
+        (self.copied * 20 >= self.partitions).then(|| elapsed_ms.saturating_mul(remaining) / copied)
     }
 }
 
@@ -78,6 +83,7 @@ impl RingSync {
             ring: RingVersion::from(next.ring().as_ref()),
             promotions: pending.keys().copied().filter(is_promotion).collect(),
             rerouted: BTreeSet::new(),
+            copied: BTreeSet::new(),
             partitions: pending.len(),
             pending: ExchangeQueue::new(pending),
         })
@@ -106,6 +112,8 @@ impl RingSync {
     pub fn on_exchange_ended(&mut self, partition: PartitionId, source: &MemberId, complete: bool) {
         if self.pending.on_exchange_ended(partition, source, complete) {
             self.pending.remove(partition);
+        } else if complete {
+            self.copied.insert(partition);
         }
     }
 
@@ -158,8 +166,13 @@ impl RingSync {
     /// Returns the number of partitions that this member must pull for the proposed ring, and how many are
     /// done.
     pub fn progress(&self) -> SyncProgress {
+        let uncopied = self
+            .pending
+            .partitions()
+            .filter(|partition| !self.copied.contains(partition));
         SyncProgress {
             partitions: self.partitions,
+            copied: self.partitions - uncopied.count(),
             done: self.partitions - self.pending.partitions().count(),
         }
     }

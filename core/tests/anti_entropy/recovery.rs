@@ -465,3 +465,20 @@ fn recovery_does_not_wait_for_dead_members() {
     );
     assert_eq!(sources_needed(3, &["a", "c", "d", "e"]), 0);
 }
+
+/// Each partition needs two sources, and the second adds almost no data.
+#[test]
+fn remaining_time_counts_only_the_first_pull_of_each_partition() {
+    let mut recovery = Recovery::begin(START_MS, DEADLINE_MS);
+    recovery.set_partitions((0..8).map(|id| (PartitionId(id), others(3))).collect(), 2);
+    let mut pull = |partitions: std::ops::Range<u32>, source: &str| {
+        for id in partitions {
+            recovery.on_exchange_ended(PartitionId(id), &member(source), EARLIEST_MS, &COMPLETE);
+        }
+        recovery.remaining_ms(EARLIEST_MS + 8000)
+    };
+    assert_eq!(pull(0..4, "m1"), Some(8000));
+    assert_eq!(pull(0..2, "m2"), Some(8000));
+    assert_eq!(pull(4..8, "m1"), Some(1000));
+    assert_eq!(pull(2..8, "m2"), Some(0));
+}

@@ -406,7 +406,24 @@ fn remaining_time_is_extrapolated_from_sync_progress() {
     let at = |done| SyncProgress {
         partitions: 200,
         done,
+        copied: done,
     };
+    assert_eq!(
+        SyncProgress {
+            copied: 100,
+            ..at(20)
+        }
+        .remaining_ms(9000),
+        Some(9000)
+    );
+    assert_eq!(
+        SyncProgress {
+            copied: 200,
+            ..at(190)
+        }
+        .remaining_ms(9000),
+        Some(45)
+    );
     assert_eq!(at(0).remaining_ms(60_000), None);
     assert_eq!(at(9).remaining_ms(60_000), None);
     assert_eq!(at(10).remaining_ms(1000), Some(19_000));
