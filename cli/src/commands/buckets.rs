@@ -127,9 +127,16 @@ async fn set_policy(global: &Global, set: &BucketSet, output: Output) -> Result<
         )));
     }
     let current = listed.buckets.into_iter().find(|policy| policy.name == set.name);
+    let had_ttl = current.as_ref().is_some_and(|policy| policy.ttl_ms > 0);
     let bucket = Some(apply_options(current.unwrap_or_default(), set));
     let reply = set_if_unchanged(&admin, SetBucketRequest { bucket, limits }).await?;
     let (policy, limits) = (reply.bucket.unwrap_or_default(), reply.limits.as_slice());
+    if had_ttl && policy.ttl_ms == 0 {
+        output.note(
+            "warning: the stored values still expire, and updates now keep their expiry instead of renewing it. To \
+             keep the values that are in use, set `--ttl 36500d` instead",
+        );
+    }
     let mut json = policy_json(&policy, limits);
     json["unreached"] = reply.unreached.clone().into();
     output.print(&json, |output| {

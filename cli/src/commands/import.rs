@@ -7,6 +7,8 @@
 
 mod batches;
 
+mod conditional;
+
 mod delete;
 
 mod existing;

@@ -243,3 +243,34 @@ async fn restore_stays_within_the_cap_on_background_work() {
     assert!(started_at.elapsed() > Duration::from_millis(5500));
     assert_eq!(fixture.export("big").await.len(), 100);
 }
+
+#[tokio::test]
+async fn replace_is_ordered_with_the_conditional_writes_of_a_key() {
+    let fixture = Fixture::start().await;
+    let client = client(&fixture.ring).await;
+    let first = client.put_if("stock", "100", &Context::none()).await.unwrap();
+    put(&client, "plain", "100", &Context::none()).await;
+    fixture.run("backup create DIR").await;
+    let second = client.put_if("stock", "99", &first.context).await.unwrap();
+    fixture
+        .run("backup restore DIR/latest --only default --replace")
+        .await;
+    assert_eq!(values(&client, "stock").await, ["100"]);
+    let token = async |key| client.get_linearizable(key).await.unwrap().fencing_token();
+    assert!(token("stock").await > second.fencing_token());
+    assert_eq!(token("plain").await, 0);
+}
+
+#[tokio::test]
+async fn removing_the_ttl_of_a_bucket_warns_that_its_values_still_expire() {
+    let fixture = Fixture::start().await;
+    for (ttl, is_warned) in [
+        ("never", false),
+        ("1h", false),
+        ("never", true),
+        ("36500d", false),
+    ] {
+        let output = fixture.run(&format!("bucket set carts --ttl {ttl}")).await;
+        assert_eq!(output.stderr.contains("--ttl 36500d"), is_warned, "{output}");
+    }
+}

@@ -32,6 +32,12 @@ const MARKERS: Actor = Actor {
     epoch: 0,
 };
 
+/// Searches an encoded context for an incarnation, without decoding it.
+fn may_have_incarnation(context: &[u8], incarnation: u64) -> bool {
+    let encoded = incarnation.to_be_bytes();
+    context.windows(encoded.len()).any(|window| window == encoded)
+}
+
 /// Hashes of the writes that a get with a sloppy quorum has seen, which travel in its context as reserved dots.
 /// The get may have seen only an attempt that failed, so the context alone would not cover the retry.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
@@ -46,8 +52,7 @@ impl WriteMarkers {
 
     /// Returns true if the encoded context may have markers. Cheaper than [`decode`](Self::decode).
     pub fn may_be_in(bytes: &[u8]) -> bool {
-        let actor = MARKERS.incarnation.to_be_bytes();
-        bytes.windows(actor.len()).any(|window| window == actor)
+        may_have_incarnation(bytes, MARKERS.incarnation)
     }
 
     pub fn is_empty(&self) -> bool {
@@ -115,6 +120,11 @@ pub enum ContextError {
 }
 
 impl Context {
+    /// Returns true if the encoded context may cover a conditional write. Never false if it covers one.
+    pub fn may_cover_conditional_write(bytes: &[u8]) -> bool {
+        may_have_incarnation(bytes, super::CONDITIONAL_INCARNATION)
+    }
+
     /// Returns the context for the reply to a put or delete: the request's context plus the new dot, and
     /// nothing more. A client must not be able to overwrite a sibling that it has not seen.
     #[must_use]

@@ -1,7 +1,10 @@
 //! Stores batches of keys: groups them into requests, and chooses their contexts and op ids so that an
 //! import can be repeated without creating siblings.
 
-use std::{collections::HashMap, time::Duration};
+use std::{
+    collections::{HashMap, HashSet},
+    time::Duration,
+};
 
 use bytes::Bytes;
 use dynamo_client::{
@@ -13,6 +16,7 @@ use sha2::{Digest as _, Sha256};
 use tokio::sync::OnceCell;
 
 use super::{
+    conditional::is_conditional,
     delete::Deletion,
     existing::is_same_expiry,
     policy::PolicyFacts,
@@ -347,13 +351,13 @@ impl<'a> Loader<'a> {
         self.throttle.retry(keys, self.on_retry, read).await
     }
 
-    /// Writes `puts` unconditionally, and records failures in `outcomes`. With `renew`, identical stored
+    /// Writes `puts` whatever their keys hold, and records failures in `outcomes`. With `renew`, identical stored
     /// values are superseded to restart their TTL. Returns the indexes of the keys that were rejected as
     /// invalid, as happens in a bucket of CRDT values.
     pub(super) async fn put(&self, puts: &[Put<'_>], renew: bool, outcomes: &mut [Outcome]) -> Vec<usize> {
         let overwrite = self.mode == Mode::Overwrite;
         let mut invalid = Vec::new();
-        let mut contexts = HashMap::new();
+        let (mut contexts, mut conditional) = (HashMap::new(), HashSet::new());
         if overwrite || renew {
             let mut values: HashMap<&Bytes, Vec<&Bytes>> = HashMap::new();
             for put in puts {
@@ -372,12 +376,23 @@ impl<'a> Loader<'a> {
                     (false, Err(error)) if is_awaiting_region_link(&error) => Err(error),
                     (false, _) => Ok(Context::none()),
                 };
+                if overwrite && values[key].len() == 1 && context.as_ref().is_ok_and(is_conditional) {
+                    conditional.insert(key);
+                }
                 contexts.insert(key, context);
             }
         }
+        let (swaps, puts): (Vec<&Put>, Vec<&Put>) =
+            puts.iter().partition(|put| conditional.contains(put.key));
+        let swapped = concurrently(swaps.iter().map(|put| self.replace_conditionally(put)).collect()).await;
+        let mut results: Vec<_> = swaps.into_iter().zip(swapped).collect();
         // The winners are written last, so that they remain in an `lww` bucket.
         for is_winner in [false, true] {
-            let round: Vec<&Put> = puts.iter().filter(|put| put.is_winner == is_winner).collect();
+            let round: Vec<&Put> = puts
+                .iter()
+                .copied()
+                .filter(|put| put.is_winner == is_winner)
+                .collect();
             let is_blind = |put: &Put| {
                 let context = contexts.get(put.key);
                 !overwrite && context.is_none_or(|context| context.as_ref().is_ok_and(Context::is_none))
@@ -419,12 +434,16 @@ impl<'a> Loader<'a> {
                     .await
             };
             let written = self.throttle.retry(&entries, self.on_retry, write).await;
-            for (put, written) in sent.into_iter().zip(written) {
-                if let Err(error) = written {
-                    outcomes[put.index] = failed(put.key, &error);
-                    if is_invalid(&error) {
-                        invalid.push(put.index);
-                    }
+            results.extend(
+                sent.into_iter()
+                    .zip(written.into_iter().map(|written| written.map(drop))),
+            );
+        }
+        for (put, result) in results {
+            if let Err(error) = result {
+                outcomes[put.index] = failed(put.key, &error);
+                if is_invalid(&error) {
+                    invalid.push(put.index);
                 }
             }
         }
