@@ -1,6 +1,6 @@
 //! The `status` command, which shows node state, cluster availability and replication with other regions.
 
-use std::process::ExitCode;
+use std::{collections::HashSet, process::ExitCode};
 
 use dynamo_core::{
     formats::FORMATS_MIN,
@@ -38,6 +38,7 @@ pub(crate) async fn status(global: &Global, options: &Status, output: Output) ->
     let query = |admin: Admin| request_status(admin, options.all);
     let mut results = fan_out::query(global, options.all, query).await?;
     if options.all {
+        reject_foreign_nodes(global, &mut results).await?;
         let full_status = |address: String| async move {
             request_status(fan_out::connect_to_member(global, &address).await?, false).await
         };
@@ -139,6 +140,40 @@ pub(super) async fn request_status(admin: Admin, is_brief: bool) -> Result<Statu
         stub.status(request).await
     };
     admin.call("cannot read the status", StatusRequest {}, send).await
+}
+
+/// Replaces the statuses of nodes that belong to another cluster than the selected node with errors.
+async fn reject_foreign_nodes(
+    global: &Global,
+    results: &mut [NodeResult<StatusResponse>],
+) -> Result<(), Failure> {
+    let cluster_id = |result: &NodeResult<StatusResponse>| {
+        Some(result.response.as_ref().ok()?.cluster_id.clone()).filter(|id| !id.is_empty())
+    };
+    if results
+        .iter()
+        .filter_map(cluster_id)
+        .collect::<HashSet<_>>()
+        .len()
+        < 2
+    {
+        return Ok(());
+    }
+    let own = request_status(Admin::connect_any(global).await?, true)
+        .await?
+        .cluster_id;
+    for result in results {
+        if let Some(other) = cluster_id(result).filter(|id| *id != own) {
+            result.response = Err(Failure::new(
+                format!(
+                    "a node of cluster {} responds at its address",
+                    values::show_cluster_id(&other)
+                ),
+                "if that node was bootstrapped by mistake, delete its data and run `dynamoctl join`",
+            ));
+        }
+    }
+    Ok(())
 }
 
 /// Fills in the status of unreachable members from the statuses that the first reachable node relays. Behind

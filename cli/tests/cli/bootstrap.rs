@@ -151,3 +151,40 @@ async fn node_that_is_too_old_has_a_status_and_other_commands_name_the_steps() {
     let buckets = run_admin(&admin, &["bucket", "list", "--no-count", "-o", "json"]).await;
     assert_eq!(buckets.success().json()["buckets"], json!([]));
 }
+
+#[tokio::test]
+async fn node_of_another_cluster_at_a_members_address_counts_as_down() {
+    let [n1, n2, _spare] = ring_with_spare().await;
+    for number in 0..20 {
+        n1.retry(&format!(
+            "set key-{number} value --endpoint {}",
+            n1.addresses.client
+        ))
+        .await;
+    }
+    let (addresses, data) = (n2.addresses, temp_dir());
+    drop(n2);
+    let foreign = ManualNode {
+        addresses,
+        _process: StandaloneNode::start(&[], addresses, &data.path().join("node"), &[]).await,
+        _data: data,
+    };
+    foreign
+        .run("bootstrap --member-id n2 --member n2 --factor 1 --partitions 8")
+        .await
+        .success();
+    let status = n1.run("status --all").await;
+    assert!(
+        status.code == 1 && status.text().contains("bootstrapped by mistake"),
+        "{status}"
+    );
+    let destination = temp_dir();
+    let backup = n1
+        .run(&format!("backup create {} -o json", destination.path().display()))
+        .await;
+    let backup = backup.success().json();
+    assert!(
+        backup["records"] == 20 && backup["missing_members"]["n2"].is_string(),
+        "{backup}"
+    );
+}

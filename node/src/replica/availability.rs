@@ -20,6 +20,7 @@ use dynamo_proto::{
 };
 use prost_types::Timestamp;
 
+use super::dead_members::DETECTION_S;
 use crate::{cluster::ActiveRings, replica::LocalReplica};
 
 /// A member's status, or the error that prevented getting it.
@@ -68,6 +69,13 @@ impl LocalReplica {
             availability.summary = format!(
                 "{}; however, {} reports: {}",
                 availability.summary, status.member_id, status.warning
+            );
+        }
+        if self.cluster.process.uptime_s() >= DETECTION_S && is_unreachable_for_peers(rings.me(), statuses) {
+            availability.summary = format!(
+                "{}; however, no other member can connect to {}: check its advertised address and its firewall",
+                availability.summary,
+                rings.me()
             );
         }
         pb::Availability {
@@ -178,6 +186,13 @@ impl LocalReplica {
     }
 }
 
+/// Returns true if other members have responded, and all of them report `me` as down.
+fn is_unreachable_for_peers(me: &MemberId, statuses: &BTreeMap<MemberId, MemberStatusResult>) -> bool {
+    let others = statuses.iter().filter(|(member, _)| *member != me);
+    let mut others = others.filter_map(|(_, status)| status.as_ref().ok()).peekable();
+    others.peek().is_some() && others.all(|status| status.peers_down.iter().any(|down| down == me.as_str()))
+}
+
 /// Converts a member's status into an availability report. `hash` and `partitions` describe the ring under
 /// evaluation.
 fn report_from_status(status: &StatusResponse, hash: u64, partitions: u32) -> MemberReport {
@@ -255,6 +270,25 @@ mod tests {
     use dynamo_proto::admin::{DataStatus, LastCompared};
 
     use super::*;
+
+    #[test]
+    fn member_is_unreachable_only_if_all_responding_peers_report_it() {
+        let id = |name: &str| MemberId::new(name.to_owned()).unwrap();
+        let reporting = |down: &str| {
+            Ok(StatusResponse {
+                peers_down: vec![down.to_owned()],
+                ..StatusResponse::default()
+            })
+        };
+        let is_unreachable = |b: MemberStatusResult, c: MemberStatusResult| {
+            let statuses = [(id("a"), reporting("c")), (id("b"), b), (id("c"), c)];
+            is_unreachable_for_peers(&id("a"), &statuses.into())
+        };
+        assert!(is_unreachable(reporting("a"), reporting("a")));
+        assert!(is_unreachable(reporting("a"), Err("down".into())));
+        assert!(!is_unreachable(reporting("c"), reporting("a")));
+        assert!(!is_unreachable(Err("down".into()), Err("down".into())));
+    }
 
     #[test]
     fn reported_data_status_is_used_only_if_the_ring_matches() {

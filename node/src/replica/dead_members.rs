@@ -11,7 +11,7 @@ use super::LocalReplica;
 
 const RECORD_FORMAT: u8 = 1;
 /// The time within which the failure detector notices all unreachable peers.
-const DETECTION_S: u64 = 10;
+pub(super) const DETECTION_S: u64 = 10;
 
 pub(crate) struct DeadMemberState {
     members: Mutex<DeadMembers>,

@@ -182,6 +182,11 @@ impl<'a> Cluster<'a> {
         match connected {
             Ok(admin) => {
                 let stub = BackupClient::new(admin.channel).max_decoding_message_size(RECEIVE_BYTES_MAX);
+                if self.is_foreign(stub.clone()).await {
+                    let reason = "a node of another cluster responds at its address".to_owned();
+                    self.set_link(holder, Link::Down(Instant::now(), reason.clone()));
+                    return Err(unreachable_error(reason));
+                }
                 self.set_link(holder, Link::Up(credential_mtimes, Box::new(stub.clone())));
                 Ok(stub)
             }
@@ -190,6 +195,12 @@ impl<'a> Cluster<'a> {
                 Err(unreachable_error("it does not answer".to_owned()))
             }
         }
+    }
+
+    /// Returns true if the node reports another cluster ID. If it reports none, the next call shows the cause.
+    async fn is_foreign(&self, mut stub: Stub) -> bool {
+        let response = tokio::time::timeout(RECONNECT_TIMEOUT, stub.holders(HoldersRequest {})).await;
+        matches!(response, Ok(Ok(layout)) if layout.get_ref().cluster_id != self.layout().cluster_id)
     }
 
     fn set_link(&self, holder: &Holder, link: Link) {

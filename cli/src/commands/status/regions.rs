@@ -1,6 +1,6 @@
 //! The part of `status` that shows the replication with other regions.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use dynamo_proto::{
     admin::{RegionLink, RegionsStatus, StatusResponse, region_link::State, status_response},
@@ -25,6 +25,8 @@ pub(crate) struct ReplicationReport {
     status: RegionsStatus,
     /// The number of members whose links were combined.
     member_count: usize,
+    /// The members that have no region list, although others have one.
+    unconfigured: BTreeSet<String>,
 }
 
 /// Returns the cluster's replication status, or `None` if the cluster is not a region. Unless `results`
@@ -57,12 +59,17 @@ impl ReplicationReport {
         let (joining, in_ring): (Vec<_>, Vec<_>) =
             statuses.partition(|status| status.state() == status_response::State::Joining);
         let statuses = if in_ring.is_empty() { joining } else { in_ring };
+        let unconfigured = statuses
+            .iter()
+            .filter(|status| status.regions.is_none() && status.state() == status_response::State::Valid);
+        let unconfigured = unconfigured.map(|status| status.member_id.clone()).collect();
         let by_member: BTreeMap<_, _> = statuses
             .into_iter()
             .filter_map(|status| Some((&status.member_id, status.regions.as_ref()?)))
             .collect();
         Some(Self {
             member_count: by_member.len(),
+            unconfigured,
             status: combine(by_member.into_values())?,
         })
     }
@@ -139,6 +146,12 @@ impl ReplicationReport {
                  permanently unlinked, unless you list it again",
                 one_line(&removed.region),
                 age(removed.remaining_ms)
+            )
+        }));
+        lines.extend(self.unconfigured.iter().filter(|_| !region.is_empty()).map(|member| {
+            format!(
+                "warning: {member} has no region list, which blocks `dynamoctl region wait`; copy the region's files \
+                 into its security directory, and start it with --region-listen"
             )
         }));
         lines.extend(self.status.policy_conflicts.iter().map(|conflict| {
@@ -273,6 +286,23 @@ mod tests {
             ],
         });
         assert_eq!(report.json(), expected);
+    }
+
+    #[test]
+    fn member_without_a_region_list_is_reported() {
+        let a = member("a", eu(vec![link("us", State::Linked, "")]));
+        let mut b = StatusResponse {
+            regions: None,
+            ..member("b", eu(Vec::new()))
+        };
+        b.set_state(status_response::State::Valid);
+        let report = ReplicationReport::new([&a, &b].into_iter()).unwrap();
+        assert!(
+            lines(&report)
+                .pop()
+                .unwrap()
+                .starts_with("warning: b has no region list")
+        );
     }
 
     #[test]
