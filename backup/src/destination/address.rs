@@ -37,7 +37,12 @@ pub(super) fn parse(address: &str) -> Result<Address, String> {
             return Err(suggest_for_url(scheme.trim_start_matches("s3:"), rest));
         }
         "file" => return Err(format!("write the directory as a plain path: {}", path_of(rest))),
-        "claim" => return Err("claim:// works only in a DynamoBackup; use a directory path here".to_owned()),
+        "claim" => {
+            return Err(
+                "claim:// works only in a DynamoBackup and in spec.restore; use a directory path here"
+                    .to_owned(),
+            );
+        }
         name => {
             return Err(match canonical_scheme(name) {
                 Some(canonical) => format!("write {canonical}://{rest}"),
