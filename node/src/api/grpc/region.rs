@@ -1,8 +1,9 @@
 //! `dynamo.peer.v1.Region`: the service for calls from other regions.
 
-use std::{collections::BTreeMap, sync::Arc};
+use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 use dynamo_core::{
+    health::{Condition, Use},
     regions::{RegionProfile, check_link, check_partitions},
     types::PartitionId,
 };
@@ -19,6 +20,8 @@ use crate::{
     messages::regions::{profile_from_proto, profile_to_proto},
 };
 
+const STALL_POLL_INTERVAL: Duration = Duration::from_secs(1);
+
 pub(crate) struct RegionService {
     api: Arc<Api>,
 }
@@ -26,6 +29,15 @@ pub(crate) struct RegionService {
 impl RegionService {
     pub(crate) fn new(api: Arc<Api>) -> Self {
         Self { api }
+    }
+
+    /// Returns an error once the disk is stalled. After an error the caller reconnects, and its load balancer
+    /// selects another node.
+    async fn wait_for_stall(&self) -> Failure {
+        while self.api.replica.permits(Use::Write) {
+            tokio::time::sleep(STALL_POLL_INTERVAL).await;
+        }
+        self.api.replica.rejection(Condition::DiskStalled)
     }
 
     /// Serves one step, and sets the other fields of `response` that belong to it. Returns `None` if the
@@ -96,7 +108,11 @@ impl Region for RegionService {
             member_id,
             ..RegionResponse::default()
         };
-        response.step = Box::pin(self.serve(&remote, step, &patch_bases, &mut response)).await?;
+        response.step = tokio::select! {
+            biased;
+            failure = self.wait_for_stall() => Err(failure),
+            step = Box::pin(self.serve(&remote, step, &patch_bases, &mut response)) => step,
+        }?;
         // A region that is too old to be linked must still be able to read the reason from the handshake.
         if remote.protocol > 0 {
             response = encoding::compress(&self.api.replica, response).await;

@@ -162,7 +162,7 @@ fn isolated_rolled_back_node_keeps_its_snapshot_time_and_updates_no_old_counter(
 /// Each node stalls in turn, because the load balancer decides which of them receives the notifications.
 #[test]
 fn writes_reach_a_region_in_which_one_disk_is_stalled() {
-    const STALL_MS: u64 = 30_000;
+    const STALL_MS: u64 = 60_000;
     let scenario = async {
         let regions = [0, 1].map(|index| Region::start(index, 2));
         for region in &regions {
@@ -173,10 +173,12 @@ fn writes_reach_a_region_in_which_one_disk_is_stalled() {
             target.wait_healthy().await;
             source.wait_healthy().await;
             target.nodes[stalled].stall_disk(STALL_MS);
-            // A node notices a stall only when it writes.
             let write = async |node: &Node, key: &str| node.kv().put(put(key, "v", 2)).await.unwrap();
-            write(&target.nodes[(stalled + 1) % 3], &format!("local-{stalled}")).await;
-            host::sleep(STALL_MS / 2).await;
+            // Before the stall is detected, each node sends more notifications than it may have in flight.
+            for (number, node) in (0..300).zip(source.nodes.iter().cycle()) {
+                write(node, &format!("early-{stalled}-{number}")).await;
+            }
+            host::sleep(15_000).await;
             let keys: Vec<String> = (0..12).map(|number| format!("{stalled}-{number}")).collect();
             for (key, node) in keys.iter().zip(source.nodes.iter().cycle()) {
                 write(node, key).await;
