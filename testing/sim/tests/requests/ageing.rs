@@ -179,6 +179,14 @@ fn writes_reach_a_region_in_which_one_disk_is_stalled() {
                 write(node, &format!("early-{stalled}-{number}")).await;
             }
             host::sleep(15_000).await;
+            for (index, node) in target.nodes.iter().enumerate() {
+                assert_eq!(
+                    node.serves_other_regions().await,
+                    index != stalled,
+                    "{}",
+                    node.name
+                );
+            }
             let keys: Vec<String> = (0..12).map(|number| format!("{stalled}-{number}")).collect();
             for (key, node) in keys.iter().zip(source.nodes.iter().cycle()) {
                 write(node, key).await;

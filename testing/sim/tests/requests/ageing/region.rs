@@ -11,6 +11,9 @@ use dynamo_proto::{
         BootstrapRequest, CommitRequest, ForgetRequest, JoinRequest, Member, PeersRequest, RingTarget,
         StatusRequest, TargetMember, admin_client::AdminClient, region_link::State,
     },
+    peer::{
+        RegionHeader, RegionRequest, UpgradeCheckRequest, region_client::RegionClient, region_request::Step,
+    },
     v1::key_value_client::KeyValueClient,
 };
 use dynamo_sim::{
@@ -85,6 +88,24 @@ impl Node {
 
     pub(super) fn admin(&self) -> AdminClient<Channel> {
         AdminClient::new(self.channel(7702))
+    }
+
+    /// Returns true if the node serves a call on its region port that needs no disk and no link.
+    pub(super) async fn serves_other_regions(&self) -> bool {
+        let request = RegionRequest {
+            header: Some(RegionHeader {
+                region: "other".to_owned(),
+                regions: vec!["other".to_owned()],
+                cluster_id: vec![9; 16].into(),
+                ..RegionHeader::default()
+            }),
+            step: Some(Step::UpgradeCheck(UpgradeCheckRequest::default())),
+            ..RegionRequest::default()
+        };
+        RegionClient::new(self.channel(REGION_PORT))
+            .call(request)
+            .await
+            .is_ok()
     }
 
     fn peer_address(&self) -> String {
