@@ -351,7 +351,7 @@ impl<'a> Loader<'a> {
         self.throttle.retry(keys, self.on_retry, read).await
     }
 
-    /// Writes `puts` whatever their keys hold, and records failures in `outcomes`. With `renew`, identical stored
+    /// Writes `puts` even if their keys exist, and records failures in `outcomes`. With `renew`, identical stored
     /// values are superseded to restart their TTL. Returns the indexes of the keys that were rejected as
     /// invalid, as happens in a bucket of CRDT values.
     pub(super) async fn put(&self, puts: &[Put<'_>], renew: bool, outcomes: &mut [Outcome]) -> Vec<usize> {
