@@ -38,6 +38,10 @@ pub(crate) const TOMBSTONE_VERSION_STEP: u64 = 100;
 
 const FORMAT_VERSION: u8 = 1;
 
+const MINUTE_MS: u64 = 60_000;
+/// The latest [`BucketPolicy::removed_ttl_until_ms`], in minutes: about 200 years.
+const REMOVED_TTL_MINUTES_MAX: u64 = 2 * TTL_MS_MAX / MINUTE_MS;
+
 /// The configuration of one bucket. Where `n`, `r` or `w` is `None`, the cluster's configuration applies.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct BucketPolicy {
@@ -58,6 +62,9 @@ pub struct BucketPolicy {
     pub conflict: Conflict,
     /// Values expire this many milliseconds after they were written, 1..=[`TTL_MS_MAX`]; `None`: never.
     pub ttl_ms: Option<u64>,
+    /// If the bucket's TTL was removed: the time by which all expiries that it has set have passed, in Unix
+    /// milliseconds and whole minutes. Otherwise 0. See [`keeps_expiry`](Self::keeps_expiry).
+    pub removed_ttl_until_ms: u64,
     /// Whether reads in this bucket repair stale replicas, and whether they do so before or after replying.
     pub read_repair: ReadRepair,
 }
@@ -219,6 +226,7 @@ impl BucketPolicy {
             w: None,
             conflict: Conflict::default(),
             ttl_ms: None,
+            removed_ttl_until_ms: 0,
             read_repair: ReadRepair::default(),
         }
     }
@@ -267,6 +275,25 @@ impl BucketPolicy {
     /// Returns the expiry of a value written at `wall_ms`, in Unix milliseconds, or `None` without a TTL.
     pub fn expires_at_ms(&self, wall_ms: u64) -> Option<u64> {
         self.ttl_ms.map(|ttl_ms| wall_ms.saturating_add(ttl_ms))
+    }
+
+    /// Returns true if an update at `wall_ms` that has no TTL of its own keeps the value's expiry.
+    ///
+    /// Such an update renews the value while the bucket has a TTL. After the TTL is removed, it removes the
+    /// expiry for as long as that TTL may have set it. Otherwise the values that are in use would expire.
+    pub fn keeps_expiry(&self, wall_ms: u64) -> bool {
+        self.ttl_ms.is_none() && wall_ms >= self.removed_ttl_until_ms
+    }
+
+    /// Returns this policy as the replacement of `current` at `wall_ms`, which records the removal of a TTL.
+    #[must_use]
+    pub fn replacing(mut self, current: &Self, wall_ms: u64) -> Self {
+        self.removed_ttl_until_ms = match (self.ttl_ms, current.expires_at_ms(wall_ms)) {
+            (Some(_), _) => 0,
+            (None, Some(until_ms)) => until_ms.div_ceil(MINUTE_MS).min(REMOVED_TTL_MINUTES_MAX) * MINUTE_MS,
+            (None, None) => current.removed_ttl_until_ms,
+        };
+        self
     }
 
     /// Encodes the policy as a frame: format version, checksum, fields.
@@ -410,13 +437,34 @@ fn put_policy(out: &mut Vec<u8>, policy: &BucketPolicy) {
         put_varint(out, u64::from(count.unwrap_or(0)));
     }
     out.push(policy.conflict as u8);
-    put_varint(out, policy.ttl_ms.unwrap_or(0));
+    put_varint(out, encode_ttl(policy));
     out.push(policy.read_repair as u8);
+}
+
+/// Encodes a removed TTL as an odd number of milliseconds in the last three days before [`TTL_MS_MAX`]. Earlier
+/// releases read that as a TTL of a century, which has the same effect. A real TTL with such a value is rounded
+/// up by 1 ms.
+fn encode_ttl(policy: &BucketPolicy) -> u64 {
+    match (policy.ttl_ms, policy.removed_ttl_until_ms / MINUTE_MS) {
+        (Some(ttl_ms), _) => ttl_ms + u64::from(decode_ttl(ttl_ms).0.is_none()),
+        (None, 0) => 0,
+        (None, minutes) => TTL_MS_MAX - (2 * minutes - 1),
+    }
+}
+
+/// Returns [`BucketPolicy::ttl_ms`] and [`BucketPolicy::removed_ttl_until_ms`].
+fn decode_ttl(encoded: u64) -> (Option<u64>, u64) {
+    match TTL_MS_MAX.checked_sub(encoded) {
+        Some(rest) if rest % 2 == 1 && rest < 2 * REMOVED_TTL_MINUTES_MAX => {
+            (None, rest.div_ceil(2) * MINUTE_MS)
+        }
+        _ => (Some(encoded).filter(|ttl_ms| *ttl_ms > 0), 0),
+    }
 }
 
 fn read_policy(reader: &mut Reader) -> Result<BucketPolicy, DecodeError> {
     let name = reader.bytes()?;
-    let policy = BucketPolicy {
+    let mut policy = BucketPolicy {
         name: str::from_utf8(&name)
             .map_err(|_| DecodeError::Invalid("bucket name"))?
             .to_owned(),
@@ -425,9 +473,10 @@ fn read_policy(reader: &mut Reader) -> Result<BucketPolicy, DecodeError> {
         r: read_replica_count(reader)?,
         w: read_replica_count(reader)?,
         conflict: decode_variant(&Conflict::ALL, reader.byte()?, "conflict policy")?,
-        ttl_ms: Some(reader.varint()?).filter(|ttl_ms| *ttl_ms > 0),
-        read_repair: decode_variant(&ReadRepair::ALL, reader.byte()?, "read repair")?,
+        ..BucketPolicy::default_for("")
     };
+    (policy.ttl_ms, policy.removed_ttl_until_ms) = decode_ttl(reader.varint()?);
+    policy.read_repair = decode_variant(&ReadRepair::ALL, reader.byte()?, "read repair")?;
     match policy.check() {
         Ok(()) => Ok(policy),
         Err(_) => Err(DecodeError::Invalid("bucket policy")),

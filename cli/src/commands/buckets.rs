@@ -132,10 +132,7 @@ async fn set_policy(global: &Global, set: &BucketSet, output: Output) -> Result<
     let reply = set_if_unchanged(&admin, SetBucketRequest { bucket, limits }).await?;
     let (policy, limits) = (reply.bucket.unwrap_or_default(), reply.limits.as_slice());
     if had_ttl && policy.ttl_ms == 0 {
-        output.note(
-            "warning: the stored values still expire, and updates now keep their expiry instead of renewing it. To \
-             keep the values that are in use, set `--ttl 36500d` instead",
-        );
+        output.note("warning: each stored value still expires unless it is written again");
     }
     let mut json = policy_json(&policy, limits);
     json["unreached"] = reply.unreached.clone().into();

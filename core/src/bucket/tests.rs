@@ -18,6 +18,7 @@ fn full() -> BucketPolicy {
         w: Some(4),
         conflict: Conflict::Map,
         ttl_ms: Some(86_400_000),
+        removed_ttl_until_ms: 0,
         read_repair: ReadRepair::Blocking,
     }
 }
@@ -162,5 +163,39 @@ fn tenant_gets_half_of_the_slots_that_others_leave() {
             index < 250
         );
         buckets.insert(policy(&name, 1));
+    }
+}
+
+#[test]
+fn updates_keep_no_expiry_that_a_removed_ttl_may_have_set() {
+    let without_ttl = || policy("carts-2", 8);
+    assert!(without_ttl().keeps_expiry(0) && !full().keeps_expiry(u64::MAX));
+    let removed = without_ttl().replacing(&full(), 1000);
+    assert!(!removed.keeps_expiry(86_459_999) && removed.keeps_expiry(86_460_000));
+    assert_eq!(without_ttl().replacing(&removed, 500_000), removed);
+    assert_eq!(full().replacing(&removed, 500_000), full());
+}
+
+#[test]
+fn removed_ttl_is_a_valid_ttl_of_a_century_for_earlier_releases() {
+    for wall_ms in [0, 1_800_000_000_000, u64::MAX] {
+        let removed = policy("a", 8).replacing(&full(), wall_ms);
+        let days = encode_ttl(&removed) / 86_400_000;
+        assert!((36_597..36_600).contains(&days), "{days}");
+        assert_eq!(BucketPolicy::decode(removed.encode()), Ok(removed));
+    }
+    for (ttl_ms, decoded_ms) in [
+        (1, 1),
+        (TTL_MS_MAX - 2, TTL_MS_MAX - 2),
+        (TTL_MS_MAX - 1, TTL_MS_MAX),
+    ] {
+        let policy = BucketPolicy {
+            ttl_ms: Some(ttl_ms),
+            ..full()
+        };
+        assert_eq!(
+            BucketPolicy::decode(policy.encode()).unwrap().ttl_ms,
+            Some(decoded_ms)
+        );
     }
 }

@@ -31,7 +31,9 @@ type CopySetting = fn(&mut BucketPolicy, &BucketPolicy);
 const SETTINGS: [(&str, CopySetting); 4] = [
     ("quorum", |to, from| (to.n, to.r, to.w) = (from.n, from.r, from.w)),
     ("conflict", |to, from| to.conflict = from.conflict),
-    ("ttl", |to, from| to.ttl_ms = from.ttl_ms),
+    ("ttl", |to, from| {
+        (to.ttl_ms, to.removed_ttl_until_ms) = (from.ttl_ms, from.removed_ttl_until_ms);
+    }),
     ("read-repair", |to, from| to.read_repair = from.read_repair),
 ];
 

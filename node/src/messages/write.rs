@@ -360,9 +360,10 @@ fn put_command(
     }
     let value = convert::value(put.value.clone(), rules.value_bytes_max)?;
     let expires_at_ms = match (put.expires_at_ms, put.ttl_ms) {
-        (0, 0) => policy
-            .expires_at_ms(rules.now_ms)
-            .or((put.default_expires_at_ms > 0).then_some(put.default_expires_at_ms)),
+        (0, 0) if put.default_expires_at_ms > 0 && policy.keeps_expiry(rules.now_ms) => {
+            Some(put.default_expires_at_ms)
+        }
+        (0, 0) => policy.expires_at_ms(rules.now_ms),
         (0, ttl_ms) => Some(rules.now_ms.saturating_add(ttl_ms)),
         (NO_EXPIRY_MS, _) => None,
         (expires_at_ms, _) => Some(expires_at_ms),
@@ -492,10 +493,10 @@ pub(crate) fn update_expiry(
 ) -> Result<(Option<u64>, bool), Failure> {
     Ok(
         match (update.expires_at_ms, update.ttl_ms, update.initial_ttl_ms) {
-            (0, 0, 0) => {
-                let expiry = policy.expires_at_ms(now_ms);
-                (expiry, update.keep_expiry && expiry.is_none())
-            }
+            (0, 0, 0) => (
+                policy.expires_at_ms(now_ms),
+                update.keep_expiry && policy.keeps_expiry(now_ms),
+            ),
             (NO_EXPIRY_MS, 0, 0) => (None, false),
             (expires_at_ms, 0, 0) => (Some(expires_at_ms), false),
             (0, ttl_ms, 0) => (Some(now_ms.saturating_add(ttl_ms)), false),

@@ -62,8 +62,8 @@ impl Membership {
         // A staged policy is listed, but is not in the view.
         let is_staged = self.staged_bucket(&policy.name).is_some();
         let set = |view: &mut View| -> Result<BucketPolicy, PolicyError> {
+            let (buckets, _) = view.buckets();
             if let PolicyCondition::IfVersion(version) = condition {
-                let (buckets, _) = view.buckets();
                 let current_version = buckets.get(&policy.name).map_or(0, |current| current.version);
                 if current_version != version && !is_staged {
                     return Err(PolicyError::Outdated {
@@ -73,9 +73,10 @@ impl Membership {
                 }
             }
             if !tenant_prefixes.is_empty() {
-                view.buckets().0.check_share(&policy.name, tenant_prefixes)?;
+                buckets.check_share(&policy.name, tenant_prefixes)?;
             }
-            let stored = view.set_bucket(policy.clone(), condition == PolicyCondition::IfAbsent);
+            let replacement = policy.clone().replacing(&buckets.policy(&policy.name), now_ms);
+            let stored = view.set_bucket(replacement, condition == PolicyCondition::IfAbsent);
             if let (Ok(_), Some(limits)) = (&stored, limits) {
                 view.set_bucket_limits(&policy.name, limits);
             }

@@ -1,6 +1,9 @@
 //! Expiry at replicas that have missed a write.
 
-use dynamo_proto::v1::{GetRequest, PutRequest};
+use dynamo_proto::{
+    admin::{Bucket, SetBucketRequest, bucket::Conflict},
+    v1::{GetRequest, PutRequest},
+};
 use dynamo_sim::host::{
     self,
     net::LinkFault::{Cut, Slow},
@@ -226,5 +229,48 @@ fn removal_that_overlaps_the_expiry_leaves_no_value() {
                 );
             }
         }
+    });
+}
+
+#[test]
+fn values_in_use_stop_expiring_when_their_bucket_loses_its_ttl() {
+    run(ClusterOptions::new(3), 1, |cluster| async move {
+        let set_ttl = async |ttl_ms: u64| {
+            for (name, conflict) in [("default", Conflict::Lww), ("carts", Conflict::Set)] {
+                let bucket = Some(Bucket {
+                    name: name.into(),
+                    conflict: conflict.into(),
+                    ttl_ms,
+                    ..Bucket::default()
+                });
+                let request = SetBucketRequest { bucket, limits: None };
+                let stored = cluster.admin(0).set_bucket(request).await.unwrap().into_inner();
+                assert_eq!(stored.bucket.unwrap().ttl_ms, ttl_ms);
+            }
+        };
+        // Creates two values that expire in 30 s, updates them after `change`, and returns which outlive that.
+        let outlive_expiry = async |key: &str, change: &[u64]| {
+            let add = format!("POST /v1/carts/{key}?add=milk");
+            cluster.http(1, 7700, &format!("{add}&ttl=30s")).await;
+            let default_expires_at_ms = host::now_ms() + 30_000;
+            for ttl_ms in change {
+                set_ttl(*ttl_ms).await;
+            }
+            cluster.http(1, 7700, &add).await;
+            let update = PutRequest {
+                default_expires_at_ms,
+                ..put(key, "value", 3)
+            };
+            cluster.kv(2).put(update).await.unwrap();
+            host::sleep(100_000).await;
+            let cart = cluster.http(1, 7700, &format!("GET /v1/carts/{key}")).await;
+            (
+                cart.starts_with("HTTP/1.1 200"),
+                cluster.kv(0).get(get(key)).await.is_ok(),
+            )
+        };
+        set_ttl(30_000).await;
+        assert_eq!(outlive_expiry("a", &[0, 0]).await, (true, true));
+        assert_eq!(outlive_expiry("b", &[0]).await, (false, false));
     });
 }
