@@ -64,6 +64,7 @@ impl Planner<'_> {
             member.wanted
                 && is_unschedulable
                 && self.cluster.rings.is_released(&member.id)
+                && !self.cluster.rings.awaits(&member.id)
                 && self.has_no_host(member, |node| !node.cordoned)
         })?;
         let (pod, pvc) = (member.pod?, self.observed.pvcs.get(&names::pvc(&member.id))?);

@@ -396,6 +396,19 @@ fn volume_is_replaced_only_if_lost_and_after_grace_period() {
 }
 
 #[test]
+fn leftover_volume_is_kept_while_a_member_waits_for_its_writes() {
+    let mut world = World::serving(json!({}));
+    world.spec(&json!({"members": 4}));
+    world.run_missing_pods();
+    make_unschedulable(&mut world, "demo-a-1", 1, None);
+    let pvc = world.observed.pvcs.get_mut(&names::pvc("demo-a-1")).unwrap();
+    pvc.hosts = ["cordoned".into()].into();
+    check(&world, "replace demo-a-1: ReplacingVolume");
+    world.report("demo-c-0", |report| report.awaited_dead = vec!["demo-a-1".into()]);
+    assert!(!matches!(world.plan().0, Step::Replace(_)));
+}
+
+#[test]
 fn unbound_pvc_is_replaced_only_if_its_k8s_node_is_deleted() {
     for (host, expected) in [
         ("worker-1", "rest: WaitingForPods"),
