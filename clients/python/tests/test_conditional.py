@@ -70,6 +70,8 @@ def test_atomic_update_succeeds_although_the_key_changes_during_every_pause(
 
 @pytest.mark.parametrize("call", ["update", "update_atomic"])
 def test_conflicts_are_retried_until_the_deadline(dynamo: Ring, monkeypatch: pytest.MonkeyPatch, call: str) -> None:
+    # An unanswered hedge would make the outcome `unknown`.
+    monkeypatch.setenv("DYNAMO_HEDGING", "off")
     kv = dynamo.client().with_options(timeout=100)
     kv.ensure_bucket("lww")
     rounds = list[Found]()
