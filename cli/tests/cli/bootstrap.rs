@@ -97,6 +97,27 @@ async fn bootstrap_and_join_reject_a_wrong_member_id() {
 }
 
 #[tokio::test]
+async fn bootstrap_is_rejected_if_a_member_already_has_a_cluster() {
+    let (n1, n2) = tokio::join!(ManualNode::start(), ManualNode::start());
+    n2.run("bootstrap --member-id n2 --member n2 --factor 1 --partitions 8")
+        .await
+        .success();
+    let output = n1
+        .run(&format!(
+            "{BOOTSTRAP} --factor 2 --member n2,zone=b,peer={}",
+            n2.addresses.peer
+        ))
+        .await;
+    assert!(
+        output.code == 1 && output.stderr.contains("run `dynamoctl join`"),
+        "{output}"
+    );
+    n1.run(&format!("join --cluster-id {CLUSTER_ID} --member-id n1"))
+        .await
+        .success();
+}
+
+#[tokio::test]
 async fn new_cluster_has_a_finished_upgrade_with_every_bootstrap_flag() {
     for flag in ["", "--upgrade-finished", "--upgrade-unfinished"] {
         let node = ManualNode::start().await;

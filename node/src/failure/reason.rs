@@ -58,8 +58,8 @@ pub(crate) enum Reason {
     DuplicateMemberId,
     /// FAILED_PRECONDITION: the two nodes have no protocol version in common.
     UnsupportedProtocol,
-    /// ALREADY_EXISTS: this node belongs to another cluster, or was bootstrapped with a different initial
-    /// ring.
+    /// ALREADY_EXISTS: this node or a listed member belongs to another cluster, or this node was bootstrapped
+    /// with a different initial ring.
     AlreadyBootstrapped,
     /// FAILED_PRECONDITION: this node cannot take the requested identity in a cluster, because it already has
     /// a different one.

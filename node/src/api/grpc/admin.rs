@@ -132,7 +132,10 @@ impl Admin for AdminService {
             .map(|entry| entry.peer_address.clone())
             .filter(|address| !address.is_empty())
             .collect();
-        let is_current = upgrade::check_new_peers(&self.api.cluster, None, &seeds).await?;
+        let (is_current, ()) = tokio::try_join!(
+            upgrade::check_new_peers(&self.api.cluster, None, &seeds),
+            admin::check_cluster_is_new(&self.api.cluster, cluster_id, &seeds),
+        )?;
         let upgrade_finished =
             request.upgrade_finished || (request.upgrade_finished_if_current && is_current);
         let outcome = self

@@ -79,6 +79,16 @@ impl Peers {
         }
     }
 
+    /// Returns true if the node at `address` responds, and belongs to another cluster than `cluster_id`.
+    pub(crate) async fn is_foreign(&self, address: &str, cluster_id: ClusterId) -> bool {
+        let Ok(mut client) = self.connect_within(address, self.call_timeout) else {
+            return false;
+        };
+        let response =
+            tokio::time::timeout(self.call_timeout, client.handshake(probe_request(cluster_id))).await;
+        matches!(response, Ok(Err(status)) if failure::reason_of(&status) == Some(Reason::ForeignCluster))
+    }
+
     /// Probes `address` and reports whether the node there uses the ID `member`.
     pub(crate) async fn identify(
         &self,
