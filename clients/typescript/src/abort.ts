@@ -36,3 +36,31 @@ export function wait(ms: number, signal: AbortSignal | undefined, wakeUp?: Promi
     }
   });
 }
+
+/**
+ * Creates signals that abort together. `net.connect` never removes its listener from a signal
+ * (`addClientAbortSignalOption` in Node's lib/net.js), so a shared signal would retain every closed socket.
+ */
+export class AbortGroup {
+  readonly #signals = new Set<WeakRef<AbortSignal>>();
+  readonly #controllers = new WeakMap<AbortSignal, AbortController>();
+  #isAborted = false;
+
+  /** Returns a new signal, which the group does not keep alive. */
+  signal(): AbortSignal {
+    if (this.#isAborted) return AbortSignal.abort();
+    for (const reference of this.#signals) if (!reference.deref()) this.#signals.delete(reference);
+    const controller = new AbortController();
+    this.#controllers.set(controller.signal, controller);
+    this.#signals.add(new WeakRef(controller.signal));
+    return controller.signal;
+  }
+
+  abort(): void {
+    this.#isAborted = true;
+    for (const reference of this.#signals) {
+      const signal = reference.deref();
+      if (signal) this.#controllers.get(signal)?.abort();
+    }
+  }
+}

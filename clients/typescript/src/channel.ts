@@ -11,7 +11,7 @@ import {
   toBinary,
 } from "@bufbuild/protobuf";
 import * as grpc from "@grpc/grpc-js";
-import { onAbort } from "./abort.js";
+import { AbortGroup, onAbort } from "./abort.js";
 import { setTimeout } from "./clock.js";
 import { type Endpoint, hostAndPort } from "./config.js";
 import { Failure } from "./failure.js";
@@ -70,7 +70,7 @@ grpc.experimental.registerResolver(
 
 export class Channel {
   readonly #client: grpc.Client;
-  readonly #sockets = new AbortController();
+  readonly #sockets = new AbortGroup();
   #calls = 0;
   /** The size of the unary requests that have ended without a response since the last response. */
   #backlogBytes = 0;
@@ -86,8 +86,15 @@ export class Channel {
           checkServerIdentity: (_, certificate) => checkServerIdentity(endpoint.host, certificate),
         })
       : grpc.credentials.createInsecure();
+    const sockets = this.#sockets;
     this.#client = new grpc.Client(`${SCHEME}:${SCHEME}`, credentials, {
-      [SCHEME]: { host: address, port: endpoint.port, signal: this.#sockets.signal },
+      [SCHEME]: {
+        host: address,
+        port: endpoint.port,
+        get signal() {
+          return sockets.signal();
+        },
+      },
       "grpc.default_authority": hostAndPort(endpoint.host.replace(/%.*/, ""), endpoint.port),
       // The TLS server name, which must not be an IP address (https://nodejs.org/api/deprecations.html#DEP0123).
       "grpc.ssl_target_name_override": isIP(endpoint.host) ? "unnamed.invalid" : endpoint.host,
