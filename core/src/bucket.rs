@@ -11,7 +11,7 @@ use bytes::Bytes;
 
 use crate::crdt::{DataType, LeafType};
 use crate::quorum::{Quorum, QuorumError, QuorumOverrides};
-use crate::version::{open_frame, seal_frame};
+use crate::version::{KeyState, open_frame, seal_frame};
 use crate::wire::{DecodeError, Reader, put_bytes, put_varint};
 
 pub mod former;
@@ -38,9 +38,10 @@ pub(crate) const TOMBSTONE_VERSION_STEP: u64 = 100;
 
 const FORMAT_VERSION: u8 = 1;
 
-const MINUTE_MS: u64 = 60_000;
-/// The latest [`BucketPolicy::removed_ttl_until_ms`], in minutes: about 200 years.
-const REMOVED_TTL_MINUTES_MAX: u64 = 2 * TTL_MS_MAX / MINUTE_MS;
+/// The time for which members may still write under a removed TTL, until they have received the new policy.
+const TTL_REMOVAL_DELAY_MS: u64 = 1000;
+/// The latest [`BucketPolicy::ttl_removed_ms`], in seconds: about 200 years.
+const TTL_REMOVED_S_MAX: u64 = 2 * TTL_MS_MAX / 1000;
 
 /// The configuration of one bucket. Where `n`, `r` or `w` is `None`, the cluster's configuration applies.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -62,9 +63,13 @@ pub struct BucketPolicy {
     pub conflict: Conflict,
     /// Values expire this many milliseconds after they were written, 1..=[`TTL_MS_MAX`]; `None`: never.
     pub ttl_ms: Option<u64>,
-    /// If the bucket's TTL was removed: the time by which all expiries that it has set have passed, in Unix
-    /// milliseconds and whole minutes. Otherwise 0. See [`keeps_expiry`](Self::keeps_expiry).
-    pub removed_ttl_until_ms: u64,
+    /// The time at which the bucket's TTL was removed, in Unix milliseconds and whole seconds. 0 if the bucket has
+    /// a TTL, or never had one.
+    ///
+    /// An update without a TTL renews the value while the bucket has a TTL, and otherwise keeps its expiry. If the
+    /// value was [written before](has_expiry_from_before) the removal, the update removes the expiry instead.
+    /// Otherwise the values that are in use would expire.
+    pub ttl_removed_ms: u64,
     /// Whether reads in this bucket repair stale replicas, and whether they do so before or after replying.
     pub read_repair: ReadRepair,
 }
@@ -226,7 +231,7 @@ impl BucketPolicy {
             w: None,
             conflict: Conflict::default(),
             ttl_ms: None,
-            removed_ttl_until_ms: 0,
+            ttl_removed_ms: 0,
             read_repair: ReadRepair::default(),
         }
     }
@@ -277,21 +282,14 @@ impl BucketPolicy {
         self.ttl_ms.map(|ttl_ms| wall_ms.saturating_add(ttl_ms))
     }
 
-    /// Returns true if an update at `wall_ms` that has no TTL of its own keeps the value's expiry.
-    ///
-    /// Such an update renews the value while the bucket has a TTL. After the TTL is removed, it removes the
-    /// expiry for as long as that TTL may have set it. Otherwise the values that are in use would expire.
-    pub fn keeps_expiry(&self, wall_ms: u64) -> bool {
-        self.ttl_ms.is_none() && wall_ms >= self.removed_ttl_until_ms
-    }
-
     /// Returns this policy as the replacement of `current` at `wall_ms`, which records the removal of a TTL.
     #[must_use]
     pub fn replacing(mut self, current: &Self, wall_ms: u64) -> Self {
-        self.removed_ttl_until_ms = match (self.ttl_ms, current.expires_at_ms(wall_ms)) {
+        let removed_s = wall_ms.saturating_add(TTL_REMOVAL_DELAY_MS).div_ceil(1000);
+        self.ttl_removed_ms = match (self.ttl_ms, current.ttl_ms) {
             (Some(_), _) => 0,
-            (None, Some(until_ms)) => until_ms.div_ceil(MINUTE_MS).min(REMOVED_TTL_MINUTES_MAX) * MINUTE_MS,
-            (None, None) => current.removed_ttl_until_ms,
+            (None, Some(_)) => removed_s.min(TTL_REMOVED_S_MAX) * 1000,
+            (None, None) => current.ttl_removed_ms,
         };
         self
     }
@@ -313,6 +311,12 @@ impl BucketPolicy {
         reader.finish()?;
         Ok(policy)
     }
+}
+
+/// Returns true if a value of `record` that is live at `wall_ms` has an expiry, and was written before `time_ms`.
+pub fn has_expiry_from_before(record: &KeyState, time_ms: u64, wall_ms: u64) -> bool {
+    let mut live = record.live(wall_ms).into_iter();
+    live.any(|(_, sibling)| sibling.expires_at_ms.is_some() && sibling.stamp.ms() < time_ms)
 }
 
 impl Buckets {
@@ -441,23 +445,21 @@ fn put_policy(out: &mut Vec<u8>, policy: &BucketPolicy) {
     out.push(policy.read_repair as u8);
 }
 
-/// Encodes a removed TTL as an odd number of milliseconds in the last three days before [`TTL_MS_MAX`]. Earlier
+/// Encodes a removed TTL as an odd number of milliseconds in the last five months before [`TTL_MS_MAX`]. Earlier
 /// releases read that as a TTL of a century, which has the same effect. A real TTL with such a value is rounded
 /// up by 1 ms.
 fn encode_ttl(policy: &BucketPolicy) -> u64 {
-    match (policy.ttl_ms, policy.removed_ttl_until_ms / MINUTE_MS) {
+    match (policy.ttl_ms, policy.ttl_removed_ms / 1000) {
         (Some(ttl_ms), _) => ttl_ms + u64::from(decode_ttl(ttl_ms).0.is_none()),
         (None, 0) => 0,
-        (None, minutes) => TTL_MS_MAX - (2 * minutes - 1),
+        (None, seconds) => TTL_MS_MAX - (2 * seconds - 1),
     }
 }
 
-/// Returns [`BucketPolicy::ttl_ms`] and [`BucketPolicy::removed_ttl_until_ms`].
+/// Returns [`BucketPolicy::ttl_ms`] and [`BucketPolicy::ttl_removed_ms`].
 fn decode_ttl(encoded: u64) -> (Option<u64>, u64) {
     match TTL_MS_MAX.checked_sub(encoded) {
-        Some(rest) if rest % 2 == 1 && rest < 2 * REMOVED_TTL_MINUTES_MAX => {
-            (None, rest.div_ceil(2) * MINUTE_MS)
-        }
+        Some(rest) if rest % 2 == 1 && rest < 2 * TTL_REMOVED_S_MAX => (None, rest.div_ceil(2) * 1000),
         _ => (Some(encoded).filter(|ttl_ms| *ttl_ms > 0), 0),
     }
 }
@@ -475,7 +477,7 @@ fn read_policy(reader: &mut Reader) -> Result<BucketPolicy, DecodeError> {
         conflict: decode_variant(&Conflict::ALL, reader.byte()?, "conflict policy")?,
         ..BucketPolicy::default_for("")
     };
-    (policy.ttl_ms, policy.removed_ttl_until_ms) = decode_ttl(reader.varint()?);
+    (policy.ttl_ms, policy.ttl_removed_ms) = decode_ttl(reader.varint()?);
     policy.read_repair = decode_variant(&ReadRepair::ALL, reader.byte()?, "read repair")?;
     match policy.check() {
         Ok(()) => Ok(policy),

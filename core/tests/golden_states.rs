@@ -278,7 +278,7 @@ fn bucket_policies_match_golden_files() {
         w: Some(4),
         conflict: Conflict::Map,
         ttl_ms: Some(86_400_000),
-        removed_ttl_until_ms: 0,
+        ttl_removed_ms: 0,
         read_repair: ReadRepair::Blocking,
     };
     for (name, policy) in [("sparse", &sparse), ("full", &full)] {

@@ -18,7 +18,7 @@ fn full() -> BucketPolicy {
         w: Some(4),
         conflict: Conflict::Map,
         ttl_ms: Some(86_400_000),
-        removed_ttl_until_ms: 0,
+        ttl_removed_ms: 0,
         read_repair: ReadRepair::Blocking,
     }
 }
@@ -167,11 +167,11 @@ fn tenant_gets_half_of_the_slots_that_others_leave() {
 }
 
 #[test]
-fn updates_keep_no_expiry_that_a_removed_ttl_may_have_set() {
+fn policy_records_the_removal_of_its_ttl_until_it_gets_a_new_one() {
     let without_ttl = || policy("carts-2", 8);
-    assert!(without_ttl().keeps_expiry(0) && !full().keeps_expiry(u64::MAX));
-    let removed = without_ttl().replacing(&full(), 1000);
-    assert!(!removed.keeps_expiry(86_459_999) && removed.keeps_expiry(86_460_000));
+    assert_eq!(without_ttl().replacing(&without_ttl(), 1500), without_ttl());
+    let removed = without_ttl().replacing(&full(), 1500);
+    assert_eq!(removed.ttl_removed_ms, 3000);
     assert_eq!(without_ttl().replacing(&removed, 500_000), removed);
     assert_eq!(full().replacing(&removed, 500_000), full());
 }
@@ -181,7 +181,7 @@ fn removed_ttl_is_a_valid_ttl_of_a_century_for_earlier_releases() {
     for wall_ms in [0, 1_800_000_000_000, u64::MAX] {
         let removed = policy("a", 8).replacing(&full(), wall_ms);
         let days = encode_ttl(&removed) / 86_400_000;
-        assert!((36_597..36_600).contains(&days), "{days}");
+        assert!((36_450..36_600).contains(&days), "{days}");
         assert_eq!(BucketPolicy::decode(removed.encode()), Ok(removed));
     }
     for (ttl_ms, decoded_ms) in [

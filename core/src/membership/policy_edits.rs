@@ -32,7 +32,7 @@ const SETTINGS: [(&str, CopySetting); 4] = [
     ("quorum", |to, from| (to.n, to.r, to.w) = (from.n, from.r, from.w)),
     ("conflict", |to, from| to.conflict = from.conflict),
     ("ttl", |to, from| {
-        (to.ttl_ms, to.removed_ttl_until_ms) = (from.ttl_ms, from.removed_ttl_until_ms);
+        (to.ttl_ms, to.ttl_removed_ms) = (from.ttl_ms, from.ttl_removed_ms);
     }),
     ("read-repair", |to, from| to.read_repair = from.read_repair),
 ];

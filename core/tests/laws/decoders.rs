@@ -161,7 +161,7 @@ fn policy(random: &mut XorShift, name: &str) -> BucketPolicy {
         w: (random.below(2) == 0).then_some(2),
         conflict: [Conflict::Siblings, Conflict::Map][random.below(2)],
         ttl_ms: (random.below(2) == 0).then(|| 1 + random.number() % 1_000_000),
-        removed_ttl_until_ms: 0,
+        ttl_removed_ms: 0,
         read_repair: ReadRepair::Async,
     }
 }

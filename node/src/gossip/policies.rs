@@ -91,6 +91,11 @@ pub(crate) async fn set(
     if replica.cluster.bucket(&set.name) != set || limits.is_some_and(|limits| limits != current_limits) {
         return Err(changed_concurrently(&set.name));
     }
+    // Values that are written after the response must not count as written under a removed TTL.
+    let remaining_ms = set.ttl_removed_ms.saturating_sub(replica.cluster.clock.now_ms());
+    if remaining_ms > 0 {
+        sleep_until(deadline.min(Instant::now() + Duration::from_millis(remaining_ms))).await;
+    }
     Ok((set, unreachable))
 }
 

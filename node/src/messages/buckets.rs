@@ -48,7 +48,7 @@ pub(crate) fn policy_from_proto(proto: &Bucket) -> Result<BucketPolicy, Failure>
         w: non_zero(proto.write_quorum),
         conflict,
         ttl_ms: (proto.ttl_ms > 0).then_some(proto.ttl_ms),
-        removed_ttl_until_ms: 0,
+        ttl_removed_ms: 0,
         read_repair,
     })
 }

@@ -38,6 +38,8 @@ pub(crate) struct Command {
     pub(crate) expires_at_ms: Option<u64>,
     /// If true, an existing CRDT keeps its expiry, and `expires_at_ms` applies only to a new one.
     pub(crate) keeps_expiry: bool,
+    /// [`BucketPolicy::ttl_removed_ms`] if the write keeps the value's expiry only for lack of a TTL, and otherwise 0.
+    pub(crate) ttl_removed_ms: u64,
     pub(crate) quorum: Quorum,
     /// The version of the bucket policy that the request was validated against.
     pub(crate) bucket_version: u64,
@@ -359,11 +361,11 @@ fn put_command(
         return Err(Failure::new(Reason::WrongKind, message));
     }
     let value = convert::value(put.value.clone(), rules.value_bytes_max)?;
+    let is_implicit = (put.expires_at_ms, put.ttl_ms) == (0, 0) && put.default_expires_at_ms > 0;
     let expires_at_ms = match (put.expires_at_ms, put.ttl_ms) {
-        (0, 0) if put.default_expires_at_ms > 0 && policy.keeps_expiry(rules.now_ms) => {
-            Some(put.default_expires_at_ms)
-        }
-        (0, 0) => policy.expires_at_ms(rules.now_ms),
+        (0, 0) => policy
+            .expires_at_ms(rules.now_ms)
+            .or((put.default_expires_at_ms > 0).then_some(put.default_expires_at_ms)),
         (0, ttl_ms) => Some(rules.now_ms.saturating_add(ttl_ms)),
         (NO_EXPIRY_MS, _) => None,
         (expires_at_ms, _) => Some(expires_at_ms),
@@ -377,6 +379,7 @@ fn put_command(
         reuses_op_id: is_old_import(put),
         expires_at_ms,
         keeps_expiry: false,
+        ttl_removed_ms: if is_implicit { policy.ttl_removed_ms } else { 0 },
         quorum: convert::quorum(&rules.quorum, &overrides)?,
         bucket_version: policy.version,
         returns_value: false,
@@ -417,6 +420,7 @@ fn delete_command(
         reuses_op_id: false,
         expires_at_ms,
         keeps_expiry: false,
+        ttl_removed_ms: 0,
         quorum: convert::quorum(&rules.quorum, &overrides)?,
         bucket_version: policy.version,
         returns_value: false,
@@ -468,6 +472,7 @@ fn update_command(
         ));
     }
     let (expires_at_ms, keeps_expiry) = update_expiry(policy, rules.now_ms, update)?;
+    let is_implicit = keeps_expiry && expires_at_ms.is_none();
     Ok(Command {
         change: WriteEffect::Typed(data_type, operation),
         context: context(&update.context, rules.scope, &key)?,
@@ -477,6 +482,7 @@ fn update_command(
         reuses_op_id: false,
         expires_at_ms,
         keeps_expiry,
+        ttl_removed_ms: if is_implicit { policy.ttl_removed_ms } else { 0 },
         quorum: convert::quorum(&rules.quorum, &overrides)?,
         bucket_version: policy.version,
         returns_value: update.return_value,
@@ -493,10 +499,10 @@ pub(crate) fn update_expiry(
 ) -> Result<(Option<u64>, bool), Failure> {
     Ok(
         match (update.expires_at_ms, update.ttl_ms, update.initial_ttl_ms) {
-            (0, 0, 0) => (
-                policy.expires_at_ms(now_ms),
-                update.keep_expiry && policy.keeps_expiry(now_ms),
-            ),
+            (0, 0, 0) => {
+                let expiry = policy.expires_at_ms(now_ms);
+                (expiry, update.keep_expiry && expiry.is_none())
+            }
             (NO_EXPIRY_MS, 0, 0) => (None, false),
             (expires_at_ms, 0, 0) => (Some(expires_at_ms), false),
             (0, ttl_ms, 0) => (Some(now_ms.saturating_add(ttl_ms)), false),

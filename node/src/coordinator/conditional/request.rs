@@ -179,13 +179,14 @@ impl CheckedWrite {
         let WriteEffect::Typed(data_type, operation) = &self.command.change else {
             return Ok(None);
         };
-        let update = TypedUpdate {
+        let mut update = TypedUpdate {
             context: Some(superseded.clone()),
             heads: None,
             // A conditional write replaces all versions that its majority has.
             renewals: crdt::Renewals::Known,
             ..self.command.typed_update(operation, &coordinator.replica, stamp)
         };
+        update.keeps_expiry &= !self.command.removes_expiry(state, update.wall_ms);
         let applied = coordinator
             .key_locks
             .apply_update(&self.command.key, *data_type, state, update);
@@ -204,6 +205,9 @@ impl CheckedWrite {
 
     /// Returns the expiry of a put or delete that replaces the values of `state`.
     pub(super) fn expires_at_ms(&self, state: Option<&KeyState>, now_ms: u64) -> Option<u64> {
+        if self.command.removes_expiry(state, now_ms) {
+            return None;
+        }
         let replaced = state.filter(|_| self.any_value.is_some_and(|any_value| any_value.keeps_expiry));
         let live = replaced.into_iter().flat_map(|state| state.live(now_ms));
         let expiries: Option<Vec<u64>> = live.map(|(_, sibling)| sibling.expires_at_ms).collect();

@@ -1,10 +1,11 @@
 //! Converts a validated write to the operation that the storage writer applies.
 
 use dynamo_core::{
+    bucket::has_expiry_from_before,
     crdt::{self, DataType, LeafType, TypedOperation, TypedUpdate},
     mutant,
     replica::Update,
-    version::{Content, Stamp},
+    version::{Content, KeyState, Stamp},
 };
 use dynamo_storage::writer::WriteIntent;
 
@@ -28,6 +29,13 @@ impl Command {
             WriteEffect::Typed(data_type, _) if self.returns_value => Some(*data_type),
             _ => None,
         }
+    }
+
+    /// Returns true if the write removes the expiry of `record` instead of keeping it, because the bucket's
+    /// removed TTL may have set that expiry.
+    pub(in crate::coordinator) fn removes_expiry(&self, record: Option<&KeyState>, now_ms: u64) -> bool {
+        self.ttl_removed_ms > 0
+            && record.is_some_and(|record| has_expiry_from_before(record, self.ttl_removed_ms, now_ms))
     }
 
     /// Builds the operation for the storage writer, timestamped with this node's clock.

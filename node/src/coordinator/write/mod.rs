@@ -324,6 +324,15 @@ pub(super) async fn apply_once(
     if command.change.content().is_none() {
         Box::pin(update_base::resolve(coordinator, rings, &mut command, deadline)).await?;
     }
+    if command.ttl_removed_ms > 0 {
+        Box::pin(update_base::apply_ttl_removal(
+            coordinator,
+            rings,
+            &mut command,
+            deadline,
+        ))
+        .await;
+    }
     let (key, write_id) = (command.key.clone(), command.write_id());
     let attempt = write_id.map(|id| (id, replica.records.retries.assess(command.attempt)));
     let prepared = match attempt {

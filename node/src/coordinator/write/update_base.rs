@@ -86,6 +86,30 @@ pub(super) async fn resolve(
     Ok(())
 }
 
+/// Makes the write set no expiry if it [removes](Command::removes_expiry) that of the stored value.
+pub(super) async fn apply_ttl_removal(
+    coordinator: &Arc<Coordinator>,
+    rings: &Arc<ActiveRings>,
+    command: &mut Command,
+    deadline: Deadline,
+) {
+    let replica = &coordinator.replica;
+    let mut record = replica.records.load_if(&command.key, |_| true).await;
+    if replica.may_have_missed_writes(rings, &command.key) {
+        retry::merge_majority(
+            coordinator,
+            rings,
+            command,
+            record.get_or_insert_default(),
+            deadline,
+        )
+        .await;
+    }
+    if command.removes_expiry(record.as_ref(), command.as_of_ms(replica)) {
+        (command.expires_at_ms, command.keeps_expiry) = (None, false);
+    }
+}
+
 /// Returns the context of a linearizable get of the command's key.
 async fn read_chosen(
     coordinator: &Arc<Coordinator>,

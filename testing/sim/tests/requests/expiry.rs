@@ -2,7 +2,7 @@
 
 use dynamo_proto::{
     admin::{Bucket, SetBucketRequest, bucket::Conflict},
-    v1::{GetRequest, PutRequest},
+    v1::{GetRequest, PutIfRequest, PutRequest},
 };
 use dynamo_sim::host::{
     self,
@@ -248,29 +248,46 @@ fn values_in_use_stop_expiring_when_their_bucket_loses_its_ttl() {
                 assert_eq!(stored.bucket.unwrap().ttl_ms, ttl_ms);
             }
         };
-        // Creates two values that expire in 30 s, updates them after `change`, and returns which outlive that.
-        let outlive_expiry = async |key: &str, change: &[u64]| {
-            let add = format!("POST /v1/carts/{key}?add=milk");
+        // Creates values that expire in 30 s, updates them after the `changes`, and returns which outlive that.
+        let outlive_expiry = async |key: &str, changes: &[u64]| {
+            let (add, conditional_key) = (format!("POST /v1/carts/{key}?add=milk"), format!("{key}-if"));
             cluster.http(1, 7700, &format!("{add}&ttl=30s")).await;
-            let default_expires_at_ms = host::now_ms() + 30_000;
-            for ttl_ms in change {
+            let (default_expires_at_ms, mut updates) = (host::now_ms() + 30_000, Vec::new());
+            for key in [key, &conditional_key] {
+                let create = PutRequest {
+                    ttl_ms: 30_000,
+                    ..put(key, "old", 3)
+                };
+                let context = cluster.kv(2).put(create).await.unwrap().into_inner().context;
+                updates.push(PutRequest {
+                    context,
+                    default_expires_at_ms,
+                    ..put(key, "new", 2)
+                });
+            }
+            for ttl_ms in changes {
                 set_ttl(*ttl_ms).await;
             }
             cluster.http(1, 7700, &add).await;
-            let update = PutRequest {
-                default_expires_at_ms,
-                ..put(key, "value", 3)
-            };
-            cluster.kv(2).put(update).await.unwrap();
-            host::sleep(100_000).await;
+            cluster
+                .kv(2)
+                .put_if(PutIfRequest { put: updates.pop() })
+                .await
+                .unwrap();
+            cluster.kv(2).put(updates.remove(0)).await.unwrap();
+            host::sleep(31_000).await;
             let cart = cluster.http(1, 7700, &format!("GET /v1/carts/{key}")).await;
-            (
+            let exists = async |key: &str| cluster.kv(0).get(get(key)).await.is_ok();
+            [
                 cart.starts_with("HTTP/1.1 200"),
-                cluster.kv(0).get(get(key)).await.is_ok(),
-            )
+                exists(key).await,
+                exists(&conditional_key).await,
+            ]
         };
         set_ttl(30_000).await;
-        assert_eq!(outlive_expiry("a", &[0, 0]).await, (true, true));
-        assert_eq!(outlive_expiry("b", &[0]).await, (false, false));
+        assert_eq!(outlive_expiry("a", &[1000, 0, 0]).await, [true; 3]);
+        set_ttl(3_600_000).await;
+        set_ttl(0).await;
+        assert_eq!(outlive_expiry("b", &[0]).await, [false; 3]);
     });
 }
