@@ -76,7 +76,8 @@ pub(crate) struct Decryption {
 /// Backups are incremental: only the changes since the last backup in the same destination are written. The
 /// cluster keeps serving reads and writes. The backup contains every write that was acknowledged before it
 /// started. If members did not respond, `list` shows them. The backup is still complete if they are fewer than
-/// the write quorum (W) of every bucket. The command runs at the lowest CPU priority.
+/// the write quorum (W) of every bucket. Otherwise it is kept, but the exit code is 1. The command runs at the
+/// lowest CPU priority.
 ///
 /// With --encrypt-to, the backup is encrypted with age. Creating, listing and deleting backups need no
 /// private key. The first backup after a change of the recipients is a full backup.
@@ -100,6 +101,9 @@ pub(crate) struct BackupCreate {
     /// Fail unless the cluster has this ID, so that a schedule does not back up an empty replacement
     #[arg(long, value_name = "UUID", env = "DYNAMO_BACKUP_CLUSTER_ID")]
     pub(crate) cluster_id: Option<String>,
+    /// Exit with 0 even if the backup is incomplete
+    #[arg(long, env = "DYNAMO_BACKUP_ALLOW_INCOMPLETE")]
+    pub(crate) allow_incomplete: bool,
     /// Resume an interrupted backup, using the id from its error message
     #[arg(long, value_name = "ID")]
     pub(crate) resume: Option<String>,

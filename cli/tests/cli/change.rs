@@ -171,4 +171,10 @@ async fn watch_continues_at_another_member_once_the_named_member_is_gone() {
         .unwrap();
     let text = String::from_utf8_lossy(&output.stdout);
     assert!(text.contains("no change is under way"), "{output:?}");
+
+    // The dead member may still return with acknowledged writes.
+    let destination = tempfile::tempdir().unwrap();
+    let create = format!("backup create {} -o json", destination.path().display());
+    let backup = n1.run(&create).await.success().json();
+    assert!(backup["missing_members"]["n2"].is_string(), "{backup}");
 }

@@ -122,6 +122,7 @@ async fn backup_reports_a_lost_zone_and_misses_only_its_unreplicated_writes() {
         "json",
         "--give-up-after",
         "20s",
+        "--allow-incomplete",
     ];
     let created = garage.ctl(&old, &arguments).await.success().json();
     println!("backup: {created}");

@@ -22,6 +22,7 @@ use tonic::{Code, Response, Status, Streaming};
 use super::diff::Span;
 use crate::{
     cli::Global,
+    commands::status::request_status,
     connect::{Admin, AuthChannel, Bearer},
     failure::Failure,
 };
@@ -67,6 +68,16 @@ impl<'a> Cluster<'a> {
             layout: Mutex::new(Arc::new(request_layout(global, &admin).await?)),
             links: Mutex::default(),
         })
+    }
+
+    /// Returns the members that were declared dead, but may still return with acknowledged writes.
+    pub(super) async fn awaited_dead_members(&self) -> Result<Vec<String>, Failure> {
+        let status = request_status(Admin::connect_any(self.global).await?, true).await?;
+        Ok(status
+            .awaited_dead
+            .into_iter()
+            .map(|dead| dead.member_id)
+            .collect())
     }
 
     /// Fails if no member is reachable at its advertised admin address. This happens behind a port-forward,

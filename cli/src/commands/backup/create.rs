@@ -8,7 +8,7 @@ use std::{
 };
 
 use dynamo_backup::{
-    Backup, BackupName, Bucket, Encrypter, Error, Kind, Recipients, Repository, SLICES, Slice,
+    Backup, BackupName, Bucket, Encrypter, Error, Kind, Repository, SLICES, Slice,
     repository::{ANY_BACKUP, Lease},
 };
 use dynamo_core::bucket::BUCKETS_MAX;
@@ -29,10 +29,7 @@ use super::{
     summary_json, to_failure, write_quorum,
 };
 use crate::{
-    cli::{
-        Global,
-        backup::{BackupCreate, RECIPIENTS_VARIABLE},
-    },
+    cli::{Global, backup::BackupCreate},
     commands::buckets,
     connect::Admin,
     failure::Failure,
@@ -51,6 +48,8 @@ const VERIFY_CYCLE: u64 = 32;
 /// Maximum number of times that a new backup checks for, and rewrites, files that another process has
 /// deleted. The backup fails if the last check still finds any.
 const REWRITE_ROUNDS_MAX: usize = 3;
+/// The reason why a backup lacks a dead member that the cluster still waits for.
+const DEAD_MEMBER: &str = "declared dead, but may return with writes until `dynamoctl forget`";
 
 pub(super) async fn create(
     global: &Global,
@@ -58,12 +57,12 @@ pub(super) async fn create(
     output: Output,
 ) -> Result<ExitCode, Failure> {
     let started_at = Instant::now();
-    let recipients = load_recipients(options)?;
+    let recipients = protection::load_recipients(options)?;
     let repository = open_repository(&options.destination, options.credentials, true, output).await?;
     let checked = repository.check_new_destination().await;
     checked.map_err(|error| to_failure("cannot create a backup", &error))?;
     #[cfg(unix)]
-    restrict_new_files(&options.destination);
+    protection::restrict_new_files(&options.destination);
     let cluster = Cluster::discover(global).await?;
     cluster.check_reachable().await?;
     let cluster_id = values::show_cluster_id(&cluster.layout().cluster_id);
@@ -144,40 +143,15 @@ pub(super) async fn create(
     json["seconds"] = json!((seconds * 1000.0).round() / 1000.0);
     lines.insert(0, summary(&backup, seconds));
     output.print(&json, |_| lines.join("\n"))?;
-    Ok(ExitCode::SUCCESS)
-}
-
-/// Returns `None` for an unencrypted backup. Unlike other variables, an empty [`RECIPIENTS_VARIABLE`] does not
-/// count as unset, because a failed lookup of the key must not turn encryption off.
-fn load_recipients(options: &BackupCreate) -> Result<Option<Recipients>, Failure> {
-    let attempted = "cannot create a backup";
-    let is_variable_empty = std::env::var_os(RECIPIENTS_VARIABLE).is_some_and(|value| value.is_empty());
-    if is_variable_empty && options.encrypt_to.is_empty() {
-        return Err(Failure::new(attempted, format!("{RECIPIENTS_VARIABLE} is empty"))
-            .hint("set the variable to an age public key (age1...), or unset it"));
+    if backup.is_complete() || options.allow_incomplete {
+        return Ok(ExitCode::SUCCESS);
     }
-    Recipients::load(&options.encrypt_to, &options.encrypt_to_file)
-        .map_err(|error| to_failure(attempted, &error))
-}
-
-/// Tightens the process's umask, so that other users cannot read the files of a backup in the directory
-/// `destination`. The group keeps its access if the directory is shared with it, as a volume with `fsGroup`
-/// is.
-#[cfg(unix)]
-fn restrict_new_files(destination: &str) {
-    use std::os::unix::fs::MetadataExt as _;
-
-    use rustix::{fs::Mode, process::umask};
-
-    const SETGID_OR_GROUP_WRITABLE: u32 = 0o2020;
-    let is_shared =
-        std::fs::metadata(destination).is_ok_and(|dir| dir.mode() & SETGID_OR_GROUP_WRITABLE != 0);
-    let denied = if is_shared {
-        Mode::RWXO
-    } else {
-        Mode::RWXG | Mode::RWXO
-    };
-    umask(umask(denied) | denied);
+    output.note(&format!(
+        "error: backup {} is incomplete, so it can be restored only by its number; repeat the command when the \
+         members are back",
+        backup.number
+    ));
+    Ok(ExitCode::FAILURE)
 }
 
 fn summary(backup: &Backup, seconds: f64) -> String {
@@ -363,6 +337,7 @@ impl BackupJob<'_> {
                 .map_or_else(String::new, |(name, _)| name.to_string()),
         );
         self.cluster.record_topology(backup);
+        let dead_members = self.cluster.awaited_dead_members().await?;
         // A resumed backup has the policies of its first attempt, unless they are encrypted.
         let policies = self.list_policies(&backup.buckets).await?;
         self.set_policies(backup, policies.clone())?;
@@ -409,6 +384,12 @@ impl BackupJob<'_> {
             )),
         }
         self.ensure_files_exist(backup, lease).await?;
+        for slice in backup.slices.values_mut() {
+            let causes = dead_members
+                .iter()
+                .map(|member| (member.clone(), DEAD_MEMBER.to_owned()));
+            slice.lacks.extend(causes);
+        }
         // The slices can have records of buckets that were created or changed after the first listing.
         let policies = self.list_policies(&policies).await?;
         if !backup.missing_members().is_empty() {

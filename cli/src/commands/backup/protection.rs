@@ -1,9 +1,13 @@
 //! Guards against a command that silently leaves data less protected than before.
 
-use dynamo_backup::{Backup, Repository};
+use dynamo_backup::{Backup, Recipients, Repository};
 
-use super::{can_prompt, confirm, restore::ATTEMPTED};
-use crate::{failure::Failure, output::Output};
+use super::{can_prompt, confirm, restore::ATTEMPTED, to_failure};
+use crate::{
+    cli::backup::{BackupCreate, RECIPIENTS_VARIABLE},
+    failure::Failure,
+    output::Output,
+};
 
 /// Confirms an unencrypted backup of the cluster with this ID, if its newest backup is encrypted.
 pub(super) async fn confirm_unencrypted(
@@ -53,4 +57,37 @@ async fn confirm_downgrade(attempted: &str, warning: &str, output: Output) -> Re
         ));
     }
     Ok(())
+}
+
+/// Returns `None` for an unencrypted backup. Unlike other variables, an empty [`RECIPIENTS_VARIABLE`] does not
+/// count as unset, because a failed lookup of the key must not turn encryption off.
+pub(super) fn load_recipients(options: &BackupCreate) -> Result<Option<Recipients>, Failure> {
+    let attempted = "cannot create a backup";
+    let is_variable_empty = std::env::var_os(RECIPIENTS_VARIABLE).is_some_and(|value| value.is_empty());
+    if is_variable_empty && options.encrypt_to.is_empty() {
+        return Err(Failure::new(attempted, format!("{RECIPIENTS_VARIABLE} is empty"))
+            .hint("set the variable to an age public key (age1...), or unset it"));
+    }
+    Recipients::load(&options.encrypt_to, &options.encrypt_to_file)
+        .map_err(|error| to_failure(attempted, &error))
+}
+
+/// Tightens the process's umask, so that other users cannot read the files of a backup in the directory
+/// `destination`. The group keeps its access if the directory is shared with it, as a volume with `fsGroup`
+/// is.
+#[cfg(unix)]
+pub(super) fn restrict_new_files(destination: &str) {
+    use std::os::unix::fs::MetadataExt as _;
+
+    use rustix::{fs::Mode, process::umask};
+
+    const SETGID_OR_GROUP_WRITABLE: u32 = 0o2020;
+    let is_shared =
+        std::fs::metadata(destination).is_ok_and(|dir| dir.mode() & SETGID_OR_GROUP_WRITABLE != 0);
+    let denied = if is_shared {
+        Mode::RWXO
+    } else {
+        Mode::RWXG | Mode::RWXO
+    };
+    umask(umask(denied) | denied);
 }

@@ -127,7 +127,7 @@ impl Tally {
                 ))
                 .hint("if they were deleted before that backup, restore an earlier one")),
                 (0, differing @ 1..) => Err(failure(&format!(
-                    "{differing} keys exist with other values, so nothing was restored"
+                    "{differing} keys exist with other values or an earlier expiry, so nothing was restored"
                 ))
                 .hint("pass --replace to replace them, or --into to restore into another bucket")),
                 _ => Ok(ExitCode::SUCCESS),
@@ -259,7 +259,7 @@ pub(super) async fn restore_bucket(
     if total.restored > 0 && total.existing > total.unchanged {
         let differing = total.existing - total.unchanged;
         output.note(&format!(
-            "warning: {differing} existing keys have other values than in the backup"
+            "warning: {differing} existing keys have other values or an earlier expiry than in the backup"
         ));
     }
     let json = json!({

@@ -132,6 +132,11 @@ impl Loader<'_> {
                 };
                 Ok(FirstWrite::new(puts, found.context, ttl))
             }
+            (Comparison::Equal, [stored], [plain])
+                if extends_expiry(stored.expires_at_ms, plain.expires_at_ms) =>
+            {
+                Err(Outcome::Existing)
+            }
             (Comparison::Equal, ..) => Err(Outcome::Unchanged),
             _ => Err(Outcome::Existing),
         }

@@ -70,7 +70,7 @@ pub(in crate::commands) enum Outcome {
     Stored,
     /// The key had the desired values already.
     Unchanged,
-    /// The key already exists with other values, and keeps them.
+    /// The key already exists with other values or an earlier expiry, and keeps them.
     Existing,
     Deleted,
     /// The key is deleted in the input, but exists and is kept.

@@ -82,8 +82,11 @@ pub(super) async fn store(
         Some(Ok((found, expiry_ms))) if loader.mode.keeps_existing_keys() => {
             let current = found.typed.as_ref();
             if current.is_some_and(|current| canonical(current) == canonical(desired)) {
-                if loader.mode == Mode::Create || !extends_expiry(*expiry_ms, expires_at_ms) {
+                if !extends_expiry(*expiry_ms, expires_at_ms) {
                     return Outcome::Unchanged;
+                }
+                if loader.mode == Mode::Create {
+                    return Outcome::Existing;
                 }
                 Mode::Keep
             } else if has_only(found, &target.superseded) {

@@ -91,16 +91,27 @@ async fn backup_without_one_member_is_complete_unless_a_bucket_has_a_write_quoru
         "{kept}"
     );
 
+    run(&ring, &dir, "set wednesday 3 --ttl 1h").await.success();
+    let expiring = run(&ring, &dir, "backup restore DIR/latest --only default").await;
+    assert!(
+        expiring.code == 1 && expiring.stderr.contains("1 keys exist"),
+        "{expiring}"
+    );
+
     run(&ring, &dir, "bucket set fast -w 1").await.success();
-    assert_eq!(
-        run(&ring, &dir, "backup create DIR -o json").await.json()["complete"],
-        false
+    let incomplete = run(&ring, &dir, "backup create DIR -o json").await;
+    assert!(
+        incomplete.code == 1 && incomplete.json()["complete"] == false,
+        "{incomplete}"
     );
     let refused = run(&ring, &dir, "backup verify DIR/latest").await;
     assert!(
         refused.code == 1 && refused.stderr.contains("number 4, is incomplete"),
         "{refused}"
     );
+    run(&ring, &dir, "backup create DIR --allow-incomplete")
+        .await
+        .success();
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -200,8 +200,11 @@ mod tests {
             let job = json!(job.unwrap().spec.unwrap().job_template);
             job["spec"]["template"]["spec"]["containers"][0]["env"]
                 .as_array()
-                .unwrap()[1..]
-                .to_vec()
+                .unwrap()
+                .iter()
+                .filter(|variable| variable["name"] == "AWS_REGION")
+                .cloned()
+                .collect::<Vec<_>>()
         };
         let source = json!({"secretKeyRef": {"name": "s3", "key": "AWS_REGION", "optional": true}});
         assert_eq!(
@@ -230,6 +233,10 @@ mod tests {
         assert_eq!(container["args"], json!(args));
         assert_eq!(container["envFrom"][0]["secretRef"]["name"], "s3-keys");
         assert_eq!(container["env"][0]["value"], "demo-nodes.shop.svc:7702");
+        assert_eq!(
+            container["env"][1],
+            json!({"name": "DYNAMO_BACKUP_ALLOW_INCOMPLETE", "value": "true"})
+        );
         assert_eq!(
             (&pod["volumes"], &pod["restartPolicy"]),
             (&Value::Null, &json!("Never"))

@@ -42,6 +42,9 @@ const CA_MOUNT_PATH: &str = "/etc/dynamo-ca";
 const ADMIN_VARIABLE: &str = "DYNAMO_ADMIN";
 /// The environment variable with the ID of the only cluster that may be backed up. Older images ignore it.
 const CLUSTER_ID_VARIABLE: &str = "DYNAMO_BACKUP_CLUSTER_ID";
+/// Lets the Job of an incomplete backup succeed, because the DynamoBackup's status reports that result. Unlike a
+/// flag, a variable also works with the `dynamoctl` of earlier releases.
+const ALLOW_INCOMPLETE_VARIABLE: &str = "DYNAMO_BACKUP_ALLOW_INCOMPLETE";
 /// The environment variable with the path of the age identity file.
 const IDENTITY_VARIABLE: &str = "DYNAMO_BACKUP_IDENTITY_FILE";
 const IDENTITY_VOLUME: &str = "dynamo-backup-identity";
@@ -181,6 +184,9 @@ pub fn pod(
         .get(names::CLUSTER_ID)
         .filter(|_| invocation.subcommand == "create");
     env.extend(cluster_id.map(|id| variable(CLUSTER_ID_VARIABLE, id.clone())));
+    if invocation.subcommand == "create" {
+        env.push(variable(ALLOW_INCOMPLETE_VARIABLE, "true".to_owned()));
+    }
     if ca.is_some() {
         // All files in these directories are trusted, and no other location is searched: `load_native_certs`
         // in https://docs.rs/rustls-native-certs/0.8.5
