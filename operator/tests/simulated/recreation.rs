@@ -1,6 +1,9 @@
 //! A cluster returns as a new object: Velero restores its namespace, or a user recreates it.
 
-use dynamo_operator::{controller::names, crd::DynamoCluster};
+use dynamo_operator::{
+    controller::{apply::write_budget, names},
+    crd::DynamoCluster,
+};
 use dynamo_operator_sim::world::{Operator, Simulated, World, condition_status, message};
 use dynamo_proto::admin::restore_status::Phase;
 use dynamo_tls::nodes::TlsStep;
@@ -8,8 +11,12 @@ use k8s_openapi::api::{
     apps::v1::StatefulSet,
     batch::v1::CronJob,
     core::v1::{PersistentVolumeClaim, Secret},
+    policy::v1::PodDisruptionBudget,
 };
-use kube::{ResourceExt as _, api::DeleteParams};
+use kube::{
+    ResourceExt as _,
+    api::{DeleteParams, Patch, PatchParams},
+};
 use serde_json::{Value, json};
 
 use super::{
@@ -40,6 +47,30 @@ async fn delete_cluster(world: &World) -> String {
 async fn recreate(world: &World, spec: Value) {
     world.kubelet.collect_garbage(&delete_cluster(world).await).await;
     world.create("demo", spec).await.unwrap();
+}
+
+/// A pass that began before `kubectl delete --cascade=orphan` finds objects without an owner.
+#[tokio::test(start_paused = true)]
+async fn orphaned_object_is_adopted_only_while_its_cluster_exists() {
+    let (world, _operator) = restored_cluster().await;
+    let budgets = world.api::<PodDisruptionBudget>();
+    let mut budget = budgets.get("demo").await.unwrap();
+    (budget.metadata.resource_version, budget.metadata.managed_fields) = (None, None);
+    let (owner, namespace) = (budget.owner_references()[0].clone(), budget.namespace().unwrap());
+    let is_adopted = async || {
+        let orphan = Patch::Merge(json!({"metadata": {"ownerReferences": null}}));
+        budgets
+            .patch("demo", &PatchParams::default(), &orphan)
+            .await
+            .unwrap();
+        write_budget(&world.client, &namespace, &owner, budget.clone())
+            .await
+            .unwrap();
+        !budgets.get("demo").await.unwrap().owner_references().is_empty()
+    };
+    assert!(is_adopted().await);
+    delete_cluster(&world).await;
+    assert!(!is_adopted().await);
 }
 
 #[tokio::test(start_paused = true)]

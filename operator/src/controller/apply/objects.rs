@@ -21,13 +21,14 @@ use crate::controller::{
     k8s::{can_manage, contains_desired, owner_of},
     model::{
         cluster::ValidatedCluster,
-        objects::{ObjectVersion, StatefulSetInfo},
+        objects::{ObjectVersion, StatefulSetInfo, controller_uid},
         observed::Observed,
         restarts::unrecorded_pods,
         volumes::has_outdated_pvc_template,
     },
     names,
 };
+use crate::crd::DynamoCluster;
 
 /// Writes a cluster's desired Kubernetes objects in dependency order, with the StatefulSets last. Pod
 /// templates stay unchanged unless `secrets_written` confirms that the TLS Secrets that new pods need are up
@@ -263,6 +264,18 @@ where
         }
         if contains_desired(&serde_json::to_value(&live)?, &desired) {
             return Ok(());
+        }
+        // `kubectl delete --cascade=orphan` may have removed the owner reference since this pass began. Restoring
+        // it would get the object deleted. Kubernetes' controllers do the same check (`RecheckDeletionTimestamp`).
+        if controller_uid(&live).is_none() {
+            let clusters = Api::<DynamoCluster>::namespaced(client.clone(), namespace);
+            let cluster = clusters.get_opt(&owner.name).await.map_err(failed)?;
+            if cluster.is_none_or(|cluster| {
+                cluster.metadata.uid.as_ref() != Some(&owner.uid)
+                    || cluster.metadata.deletion_timestamp.is_some()
+            }) {
+                return Ok(());
+            }
         }
     }
     tracing::info!(kind, name, namespace, "writing an object");

@@ -89,7 +89,18 @@ impl Planner<'_> {
             (outdated, suspect, departed_hints),
             volumes,
         );
-        progress(self.source, &format!("{summary:?}"), self.observed.at)
+        let awaiting = if self.awaits_dead_member() {
+            " awaiting"
+        } else {
+            ""
+        };
+        progress(self.source, &format!("{summary:?}{awaiting}"), self.observed.at)
+    }
+
+    fn awaits_dead_member(&self) -> bool {
+        self.members
+            .iter()
+            .any(|member| self.cluster.rings.awaits(&member.id))
     }
 
     /// Returns the seconds since the last progress.
@@ -123,6 +134,8 @@ impl Planner<'_> {
             _ if down.is_some() || fault.is_some() => DEADLINE_S,
             ReconcileState::Progressing("VolumesGrowing", _) => SLOW_DEADLINE_S,
             _ if is_copying => SLOW_DEADLINE_S,
+            // The members end this wait themselves, after days.
+            ReconcileState::Progressing("RemovingPods", _) if self.awaits_dead_member() => i64::MAX,
             _ if self.undelivered_hints().is_some() => DEADLINE_S + HINTS_WAIT_MAX_S,
             _ => DEADLINE_S,
         };

@@ -158,6 +158,8 @@ fn dead_member_keeps_its_pod_while_another_member_waits_for_its_writes() {
         panic!()
     };
     assert!(reason.ends_with("shop/demo forget demo-b-1"), "{reason}");
+    let limit_s = world.full_plan(&world.validated().unwrap()).deadline.limit_s;
+    assert!(limit_s > 7 * 86_400, "the cluster is stalled after {limit_s} s");
     world.report("demo-c-0", |report| report.awaited_dead.clear());
     assert_eq!(world.pods(), sets(&[1, 1, 1]));
 }
