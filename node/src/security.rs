@@ -23,6 +23,7 @@ pub(crate) mod tls_marker;
 mod token;
 
 use std::{
+    net::SocketAddr,
     path::{Path, PathBuf},
     sync::{
         Arc,
@@ -151,7 +152,7 @@ impl Security {
     /// Records in `data_dir` whether the cluster requires TLS. Blocks on disk I/O.
     pub(crate) fn update_marker(&self, data_dir: &Path) {
         if let Some(revision) = self.current.load_full() {
-            tls_marker::update(data_dir, revision.loaded.policy.step);
+            tls_marker::update(data_dir, revision.loaded.policy.step >= TlsStep::Guard);
         }
     }
 
@@ -302,14 +303,23 @@ impl Security {
         (not_after_s < now_s() + CERTIFICATE_WARNING_S).then_some(not_after_s)
     }
 
-    /// Returns the status for the admin API, or `None` if security is disabled.
-    pub(crate) fn status(&self) -> Option<SecurityStatus> {
+    /// Returns the status for the admin API, or `None` if security is disabled. `address` is the `HOST:PORT` that
+    /// this node advertises to clients.
+    pub(crate) fn status(&self, address: &str) -> Option<SecurityStatus> {
         let revision = self.current.load();
         let revision = revision.as_ref()?;
         let mut warnings = revision.warnings.clone();
         if revision.public_not_before_s > Some(now_s()) {
             warnings.push(format!(
                 "{PUBLIC_CERTIFICATE} is not valid yet, so clients reject it"
+            ));
+        }
+        // Clients that learn an IP address from the ring verify the name of their endpoint.
+        let host = address.rsplit_once(':').map_or(address, |(host, _)| host);
+        if address.parse::<SocketAddr>().is_err() && !revision.loaded.can_serve_alias(host, host) {
+            warnings.push(format!(
+                "{CERTIFICATE} is not valid for the advertised name {host}, so clients that use that name cannot \
+                 connect"
             ));
         }
         Some(SecurityStatus {

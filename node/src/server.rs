@@ -7,8 +7,10 @@
 //! queue and syncs. Only then is the clean-shutdown marker written.
 
 mod address;
+mod client_port;
 mod formats;
 mod locations;
+mod plaintext;
 mod storage;
 
 use std::{future::Future, net::SocketAddr, path::Path, sync::Arc, time::Duration};
@@ -62,7 +64,7 @@ use crate::{
         regions::Regions,
         releases,
     },
-    config::{Config, is_in_pod},
+    config::Config,
     coordinator::Coordinator,
     faults::Faults,
     host::{Host, Machine, limits, local_connect_address},
@@ -146,8 +148,7 @@ pub async fn start(mut config: Config) -> anyhow::Result<RunningNode> {
         config.regions.listen.is_none() || config.security_dir.is_some(),
         "--region-listen needs --security-dir, because regions authenticate each other with TLS"
     );
-    // In a pod, the operator derives the flag from the manifest, and the marker file is out of reach.
-    if config.security_dir.is_none() && !is_in_pod() {
+    if tls_marker::applies_to(&config) {
         tls_marker::check_plaintext_allowed(&config.data_dir)?;
     }
     limits::cap_connections(&mut config.limits);
@@ -180,6 +181,7 @@ pub async fn start_on<H: Host>(host: H, config: Config) -> anyhow::Result<Runnin
         releases::check_members_of(&peers, view, &config.seeds, host.formats().oldest).await?;
         listeners = Listeners::bind(&*host, &config).await?;
     }
+    plaintext::check_members(&config, &stores.data, &peers).await?;
     let client_address = advertised_address(&config, &listeners.client)?;
     let qualified = address::qualify(&client_address, dynamo_tls::dns::cluster_domain, |name, alias| {
         security.can_serve_alias(name, alias)
@@ -369,7 +371,7 @@ impl RunningNode {
             pool: Arc::clone(&api.coordinator.memory.responses),
         });
         let api = &self.api;
-        let mut clients = server_with_max_age(config.limits.connection_age_s)
+        let mut clients = client_port::server_with_max_age(config.limits.connection_age_s)
             .accept_http1(true)
             .layer(http_layer);
         let clients = standard_services.add(clients.add_service(kv), key_value_server::SERVICE_NAME)?;
@@ -393,8 +395,18 @@ impl RunningNode {
         let security = || Arc::clone(&api.security);
         let incoming = self.bounded(Port::Clients.name(), listeners.client, &clients_closing);
         let incoming = incoming.incoming(security(), Port::Clients);
-        let closing = clients_closing.clone().cancelled_owned();
-        let clients = clients.serve_with_incoming_shutdown(incoming, closing);
+        let (cluster, has_max_age) = (Arc::clone(&api.cluster), config.limits.connection_age_s > 0);
+        let is_isolated = move || has_max_age && cluster.is_isolated();
+        let clients = client_port::run(
+            incoming,
+            clients_closing.clone(),
+            is_isolated,
+            move |incoming, retired| {
+                clients
+                    .clone()
+                    .serve_with_incoming_shutdown(incoming, retired.cancelled_owned())
+            },
+        );
         let clients_closed = api.cluster.process.clients_closed().drop_guard();
         self.tasks
             .spawn_server("client port", clients_closing, async move {
@@ -625,22 +637,6 @@ fn server() -> Server {
         .max_concurrent_streams(STREAMS_MAX)
         .initial_stream_window_size(STREAM_WINDOW_BYTES)
         .initial_connection_window_size(CONNECTION_WINDOW_BYTES)
-}
-
-/// Returns a server builder with a maximum connection age of `age_s` seconds (0 disables it). gRPC libraries
-/// resolve DNS names only after losing a connection, and would otherwise never discover a new node.
-///
-/// At that age, tonic has hyper close the connection gracefully. Open streams, including `Serve` streams, run
-/// to completion because `max_connection_age_grace` is not set (`serve_connection` in tonic's
-/// `transport/server/mod.rs`). Each start jitters the age by ±10%, so that clients that connected together do
-/// not all disconnect together.
-fn server_with_max_age(age_s: u64) -> Server {
-    if age_s == 0 {
-        return server();
-    }
-    let (age_ms, tenth_ms) = (age_s * 1000, age_s * 100);
-    let age_ms = age_ms - tenth_ms + clock::random_u64() % (2 * tenth_ms);
-    server().max_connection_age(Duration::from_millis(age_ms))
 }
 
 fn write_atomically(path: &Path, text: &str) -> anyhow::Result<()> {

@@ -30,6 +30,8 @@ mod restore;
 
 pub(super) mod regions;
 
+mod security;
+
 /// Prints the status. The exit code is 1 if a node is unreachable, outside the ring or [counts as
 /// down](Conditions::is_down), or if some keys cannot be read or written.
 /// A link to another region affects it only while this region rejects reads, as it does
@@ -103,7 +105,7 @@ pub(crate) async fn status(global: &Global, options: &Status, output: Output) ->
         lines.extend(results.iter().find_map(restore_note));
         lines.extend(restore::progress_lines(statuses()));
         lines.extend(clock_warnings(&results));
-        lines.extend(security_warnings(&results, values::now_ms()));
+        lines.extend(security::warnings(&results, values::now_ms()));
         lines.extend(usage.iter().map(quotas::warning));
         lines.push(status_text(&results, output));
         lines.extend(
@@ -169,7 +171,8 @@ async fn reject_foreign_nodes(
                     "a node of cluster {} responds at its address",
                     values::show_cluster_id(&other)
                 ),
-                "if that node was bootstrapped by mistake, delete its data and run `dynamoctl join`",
+                "if that node was bootstrapped by mistake, export any keys that clients have written to it, then delete \
+                 its data and run `dynamoctl join`",
             ));
         }
     }
@@ -293,35 +296,6 @@ fn clock_warnings(results: &[NodeResult<StatusResponse>]) -> impl Iterator<Item 
             )
         })
     })
-}
-
-/// Returns warnings for members whose security directory is rejected or unsafe, or whose certificate expires
-/// soon.
-fn security_warnings(results: &[NodeResult<StatusResponse>], now_ms: u64) -> Vec<String> {
-    let mut warnings = Vec::new();
-    for result in results {
-        let status = result.response.as_ref().ok();
-        let Some(security) = status.and_then(|status| status.security.as_ref()) else {
-            continue;
-        };
-        let (member, cause) = (result.name(), &security.rejected);
-        if !cause.is_empty() {
-            warnings.push(format!(
-                "warning: {member} still uses its previous certificates and grants: {cause}"
-            ));
-        }
-        if !security.warning.is_empty() {
-            warnings.push(format!("warning: {member}: {}", security.warning));
-        }
-        let expiry_ms = security.certificate_not_after_s.saturating_mul(1000);
-        if (1..now_ms + CERTIFICATE_WARNING_S * 1000).contains(&expiry_ms) {
-            let time = values::show_time(expiry_ms);
-            warnings.push(format!(
-                "warning: a certificate of {member} expires at {time}; check tls.crt, ca.crt and public.crt"
-            ));
-        }
-    }
-    warnings
 }
 
 /// Returns notes about members that have quarantined stores, or deleted keys that may have reappeared.
@@ -566,34 +540,6 @@ mod tests {
             upgrade_note(&[status("", 1, false), status("n1", FORMATS_MIN, false)]),
             None
         );
-    }
-
-    #[test]
-    fn status_shows_rejected_security_files_and_imminent_expiry() {
-        let members = [("n1", "bad key", 15), ("n2", "", 1), ("n3", "", 15)];
-        let results = members.map(|(member, cause, days)| NodeResult {
-            member: member.to_owned(),
-            address: String::new(),
-            response: Ok(StatusResponse {
-                security: Some(dynamo_proto::admin::SecurityStatus {
-                    rejected: cause.to_owned(),
-                    warning: if member == "n3" { "shared CA" } else { "" }.to_owned(),
-                    certificate_not_after_s: days * 86_400,
-                    ..Default::default()
-                }),
-                ..StatusResponse::default()
-            }),
-        });
-        assert_eq!(
-            security_warnings(&results, 0),
-            [
-                "warning: n1 still uses its previous certificates and grants: bad key",
-                "warning: a certificate of n2 expires at 1970-01-02T00:00:00Z; check tls.crt, ca.crt and \
-                 public.crt",
-                "warning: n3: shared CA",
-            ]
-        );
-        assert_eq!(results[0].json(status_json)["security"]["rejected"], "bad key");
     }
 
     #[test]

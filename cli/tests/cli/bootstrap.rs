@@ -97,24 +97,46 @@ async fn bootstrap_and_join_reject_a_wrong_member_id() {
 }
 
 #[tokio::test]
-async fn bootstrap_is_rejected_if_a_member_already_has_a_cluster() {
-    let (n1, n2) = tokio::join!(ManualNode::start(), ManualNode::start());
-    n2.run("bootstrap --member-id n2 --member n2 --factor 1 --partitions 8")
-        .await
-        .success();
-    let output = n1
-        .run(&format!(
-            "{BOOTSTRAP} --factor 2 --member n2,zone=b,peer={}",
-            n2.addresses.peer
-        ))
-        .await;
-    assert!(
-        output.code == 1 && output.stderr.contains("run `dynamoctl join`"),
-        "{output}"
-    );
-    n1.run(&format!("join --cluster-id {CLUSTER_ID} --member-id n1"))
-        .await
-        .success();
+async fn bootstrap_and_join_are_rejected_if_a_member_or_seed_has_another_cluster_id() {
+    let n2 = ManualNode::start().await;
+    let (peer, addresses, data) = (n2.addresses.peer.to_string(), free_addresses(), temp_dir());
+    let seeded = ManualNode {
+        addresses,
+        _process: StandaloneNode::start(
+            &[],
+            addresses,
+            &data.path().join("node"),
+            &[format!("--seed={peer}")],
+        )
+        .await,
+        _data: data,
+    };
+    let n1 = ManualNode::start().await;
+    n2.run(&format!(
+        "bootstrap --cluster-id {CLUSTER_ID} --member-id n2 --member n2,zone=a --factor 1 --partitions 8"
+    ))
+    .await
+    .success();
+    let join = |cluster_id: &str| format!("join --cluster-id {cluster_id} --member-id n1");
+    for (node, line, error) in [
+        (
+            &n1,
+            format!("{BOOTSTRAP} --factor 2 --member n2,zone=b,peer={peer}"),
+            "run `dynamoctl join`",
+        ),
+        (&seeded, format!("{BOOTSTRAP} --factor 1"), "run `dynamoctl join`"),
+        (
+            &seeded,
+            join(&CLUSTER_ID.replace('0', "1")),
+            "belongs to another cluster",
+        ),
+    ] {
+        let output = node.run(&line).await;
+        assert!(output.code == 1 && output.stderr.contains(error), "{output}");
+    }
+    seeded.run(&join(CLUSTER_ID)).await.success();
+    let plan = n2.retry("change plan --add n1").await;
+    assert!(plan.contains("zones change from [a] to [(none), a]"), "{plan}");
 }
 
 #[tokio::test]

@@ -413,6 +413,10 @@ impl Membership {
         &self.addresses.http
     }
 
+    pub(crate) fn client_address(&self) -> &str {
+        &self.addresses.client
+    }
+
     pub(crate) fn incarnation(&self) -> Incarnation {
         self.state.lock().incarnation
     }

@@ -43,9 +43,17 @@ pub struct OutdatedMembers {
 
 /// The result of probing one address: the generation that its node allows, `None` if no member responds, or the
 /// reason why a running node has rejected the probe.
-type Probe = (String, Result<Option<u32>, String>);
+pub(crate) type Probe = (String, Result<Option<u32>, String>);
 
 /// Probes the other members in the stored `view`, and also `seeds`, because addresses may have changed.
+pub(crate) async fn probe_members(peers: &Peers, view: &View, seeds: &[String]) -> Vec<Probe> {
+    let others = view.members().filter(|entry| entry.member != view.me().member);
+    let mut addresses: Vec<String> = others.map(|entry| entry.peer_address.clone()).collect();
+    addresses.extend_from_slice(seeds);
+    probe(peers, Some(view.cluster_id()), addresses, STARTUP_PROBE_TIMEOUT).await
+}
+
+/// Checks the releases of the members that [`probe_members`] finds.
 ///
 /// # Errors
 /// [`OutdatedMembers`] if a running member is below the generation `needed`, and another error if the generation of
@@ -56,10 +64,7 @@ pub(crate) async fn check_members_of(
     seeds: &[String],
     needed: u32,
 ) -> anyhow::Result<()> {
-    let others = view.members().filter(|entry| entry.member != view.me().member);
-    let mut addresses: Vec<String> = others.map(|entry| entry.peer_address.clone()).collect();
-    addresses.extend_from_slice(seeds);
-    let probes = probe(peers, Some(view.cluster_id()), addresses, STARTUP_PROBE_TIMEOUT).await;
+    let probes = probe_members(peers, view, seeds).await;
     if let Some(members) = list_outdated(&probes, needed) {
         return Err(OutdatedMembers { members, needed }.into());
     }

@@ -58,7 +58,7 @@ pub(crate) enum Reason {
     DuplicateMemberId,
     /// FAILED_PRECONDITION: the two nodes have no protocol version in common.
     UnsupportedProtocol,
-    /// ALREADY_EXISTS: this node or a listed member belongs to another cluster, or this node was bootstrapped
+    /// ALREADY_EXISTS: this node, a listed member or a seed belongs to another cluster, or this node was bootstrapped
     /// with a different initial ring.
     AlreadyBootstrapped,
     /// FAILED_PRECONDITION: this node cannot take the requested identity in a cluster, because it already has

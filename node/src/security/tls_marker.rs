@@ -3,20 +3,42 @@
 
 use std::{fs, io, path::Path};
 
-use dynamo_tls::nodes::{TLS_MARKER, TlsStep};
+use dynamo_tls::nodes::TLS_MARKER;
 
-const TEXT: &str = "This node's cluster requires TLS. Delete this file to start it without --security-dir.\n";
+use crate::config::{Config, is_in_pod};
 
-/// Creates or deletes the marker file, according to the `step` that is in effect. Blocks on disk I/O.
-pub(super) fn update(data_dir: &Path, step: TlsStep) {
-    let path = data_dir.join(TLS_MARKER);
-    let result = match (step >= TlsStep::Guard, path.exists()) {
-        (true, false) => fs::write(&path, TEXT),
-        (false, true) => fs::remove_file(&path),
-        _ => Ok(()),
+const PLAINTEXT_MARKER: &str = "allows-plaintext";
+
+/// Returns true if the markers decide whether the node may start. In a pod, the operator derives the flag from the
+/// manifest, and the files are out of reach.
+pub(crate) fn applies_to(config: &Config) -> bool {
+    config.security_dir.is_none() && !is_in_pod()
+}
+
+/// Returns true if `data_dir` has neither marker file.
+pub(crate) fn is_missing(data_dir: &Path) -> bool {
+    !data_dir.join(TLS_MARKER).exists() && !data_dir.join(PLAINTEXT_MARKER).exists()
+}
+
+/// Records in `data_dir` whether the cluster requires TLS. Blocks on disk I/O.
+pub(crate) fn update(data_dir: &Path, requires_tls: bool) {
+    let (name, text, outdated) = if requires_tls {
+        let text = "This node's cluster requires TLS. Delete this file to start it without --security-dir.\n";
+        (TLS_MARKER, text, PLAINTEXT_MARKER)
+    } else {
+        (
+            PLAINTEXT_MARKER,
+            "This node may start without --security-dir.\n",
+            TLS_MARKER,
+        )
     };
-    // A simulated host has no data directory.
-    if let Err(error) = result
+    let path = data_dir.join(name);
+    let written = if path.exists() {
+        Ok(())
+    } else {
+        fs::write(&path, text)
+    };
+    if let Err(error) = written.and(fs::remove_file(data_dir.join(outdated)))
         && error.kind() != io::ErrorKind::NotFound
     {
         tracing::warn!(path = %path.display(), %error, "failed to record whether the cluster requires TLS");
@@ -45,18 +67,11 @@ mod tests {
     #[test]
     fn plaintext_is_allowed_again_after_the_migration_is_reversed() {
         let dir = tempfile::tempdir().unwrap();
-        for (step, is_allowed) in [
-            (TlsStep::Accept, true),
-            (TlsStep::Require, false),
-            (TlsStep::Guard, false),
-            (TlsStep::Dial, true),
-        ] {
-            update(dir.path(), step);
-            assert_eq!(
-                check_plaintext_allowed(dir.path()).is_ok(),
-                is_allowed,
-                "{step:?}"
-            );
+        assert!(is_missing(dir.path()));
+        for requires_tls in [false, true, true, false] {
+            update(dir.path(), requires_tls);
+            assert_eq!(check_plaintext_allowed(dir.path()).is_err(), requires_tls);
+            assert_eq!(dir.path().join(PLAINTEXT_MARKER).exists(), !requires_tls);
         }
     }
 }

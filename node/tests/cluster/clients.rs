@@ -17,7 +17,7 @@ use tokio::{
     net::TcpStream,
 };
 
-use crate::harness::{Cluster, ClusterSpec, count, get};
+use crate::harness::{Cluster, ClusterSpec, count, get, within_deadline};
 
 /// Sends the HTTP/2 preface and waits for the node's GOAWAY frame.
 async fn wait_for_goaway(address: SocketAddr) {
@@ -34,6 +34,17 @@ async fn wait_for_goaway(address: SocketAddr) {
         let length = u32::from_be_bytes([0, head[0], head[1], head[2]]);
         let mut frame = vec![0; length as usize];
         stream.read_exact(&mut frame).await.unwrap();
+    }
+}
+
+/// Behind a load balancer, a client reaches another node only through a new connection.
+#[tokio::test(flavor = "multi_thread")]
+async fn isolated_node_closes_its_client_connections_gracefully() {
+    let mut cluster = Cluster::start(ClusterSpec::fast(3, 3)).await;
+    cluster.stop_node(1).await;
+    cluster.stop_node(2).await;
+    for _ in 0..2 {
+        within_deadline("the node sends GOAWAY", wait_for_goaway(cluster.node(0).client)).await;
     }
 }
 

@@ -45,6 +45,7 @@ mod full_access;
 mod handshakes;
 mod http;
 mod matrix;
+mod mistakes;
 mod returned_values;
 mod top;
 mod watches;
@@ -406,23 +407,6 @@ async fn single_tls_node(operator: &Operator, peers: &CertificateAuthority) -> C
         ..ClusterSpec::fast(1, 1).with_factor(1)
     };
     Cluster::start(spec).await
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn member_of_a_tls_cluster_does_not_start_without_its_security_directory() {
-    let peers = CertificateAuthority::new("nodes").unwrap();
-    let operator = Operator::new(&[&peers], &[]);
-    let mut cluster = single_tls_node(&operator, &peers).await;
-    cluster.stop_node(0).await;
-    let config = dynamo_node::Config {
-        data_dir: cluster.dir(0).to_owned(),
-        ..dynamo_node::Config::default()
-    };
-    let error = dynamo_node::start(config).await.err().unwrap().to_string();
-    assert!(
-        error.starts_with("cannot start without --security-dir"),
-        "{error}"
-    );
 }
 
 fn error_of(code: Code, reason: &str) -> (Code, String) {

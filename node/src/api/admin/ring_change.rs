@@ -75,7 +75,7 @@ pub(crate) async fn preview(
         zone_violations_before: plan.zone_violations.0,
         zone_violations_after: plan.zone_violations.1,
         unchanged: planned.unchanged,
-        warnings: warnings(replica, &planned),
+        warnings: warnings(replica, current_ring, &planned),
     })
 }
 
@@ -396,11 +396,28 @@ fn bytes_per_partition(records: &Records, rings: &ActiveRings) -> u64 {
     records.store.estimate().unwrap_or_default().bytes / u64::from(partition_count.max(1))
 }
 
-fn warnings(replica: &LocalReplica, planned: &PlannedChange) -> Vec<String> {
+/// Lists the zones of a ring's members.
+fn list_zones(ring: &Ring) -> String {
+    let zones: BTreeSet<&str> = ring.members().iter().map(|member| member.zone.as_str()).collect();
+    let zones: Vec<&str> = zones
+        .into_iter()
+        .map(|zone| if zone.is_empty() { "(none)" } else { zone })
+        .collect();
+    zones.join(", ")
+}
+
+fn warnings(replica: &LocalReplica, current_ring: &Ring, planned: &PlannedChange) -> Vec<String> {
     let (cluster, mut warnings) = (&replica.cluster, Vec::new());
     for dead in &planned.dead {
         warnings.push(format!(
             "committing this change declares {dead} dead: data stored only on {dead} will be lost, unless it returns"
+        ));
+    }
+    let (before, after) = (list_zones(current_ring), list_zones(&planned.plan.ring));
+    if before != after {
+        warnings.push(format!(
+            "the ring's zones change from [{before}] to [{after}]; a wrong or missing zone can put several replicas \
+             of a key into one real zone"
         ));
     }
     let (before, after) = planned.plan.zone_violations;

@@ -132,7 +132,7 @@ fn local(api: &Api) -> StatusResponse {
         disk_bytes: disk.map(|disk| disk.total_bytes),
         http_address: membership.http_address().to_owned(),
         hint_owners: hints,
-        security: api.security.status(),
+        security: api.security.status(membership.client_address()),
         data: Some(data_status(&api.replica, rings.as_deref(), conditions)),
         requests: Some(api.metrics.requests.totals()),
         regions: regions::status::local(&api.replica),

@@ -134,7 +134,7 @@ impl Admin for AdminService {
             .collect();
         let (is_current, ()) = tokio::try_join!(
             upgrade::check_new_peers(&self.api.cluster, None, &seeds),
-            admin::check_cluster_is_new(&self.api.cluster, cluster_id, &seeds),
+            admin::cluster_id::check_bootstrap(&self.api.cluster, cluster_id, &seeds),
         )?;
         let upgrade_finished =
             request.upgrade_finished || (request.upgrade_finished_if_current && is_current);
@@ -171,7 +171,10 @@ impl Admin for AdminService {
         if request.seeds.len() > SEEDS_MAX {
             return Err(too_many_seeds().into());
         }
-        upgrade::check_new_peers(&self.api.cluster, Some(cluster_id), &request.seeds).await?;
+        tokio::try_join!(
+            upgrade::check_new_peers(&self.api.cluster, Some(cluster_id), &request.seeds),
+            admin::cluster_id::check_join(&self.api.cluster, cluster_id, &request.seeds),
+        )?;
         let joined = self
             .api
             .cluster

@@ -79,14 +79,15 @@ impl Peers {
         }
     }
 
-    /// Returns true if the node at `address` responds, and belongs to another cluster than `cluster_id`.
-    pub(crate) async fn is_foreign(&self, address: &str, cluster_id: ClusterId) -> bool {
-        let Ok(mut client) = self.connect_within(address, self.call_timeout) else {
-            return false;
-        };
-        let response =
-            tokio::time::timeout(self.call_timeout, client.handshake(probe_request(cluster_id))).await;
-        matches!(response, Ok(Err(status)) if failure::reason_of(&status) == Some(Reason::ForeignCluster))
+    /// Returns whether the node at `address` belongs to the cluster `cluster_id`, or `None` if it does not
+    /// respond or belongs to no cluster.
+    pub(crate) async fn probe_cluster(&self, address: &str, cluster_id: ClusterId) -> Option<bool> {
+        let mut client = self.connect_within(address, self.call_timeout).ok()?;
+        let handshake = client.handshake(probe_request(cluster_id));
+        match tokio::time::timeout(self.call_timeout, handshake).await.ok()? {
+            Ok(_) => Some(true),
+            Err(status) => (failure::reason_of(&status) == Some(Reason::ForeignCluster)).then_some(false),
+        }
     }
 
     /// Probes `address` and reports whether the node there uses the ID `member`.

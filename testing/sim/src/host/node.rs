@@ -77,6 +77,8 @@ impl Volume {
     /// own.
     pub async fn serve(&self, mut config: Config, stop: &Notify) -> anyhow::Result<ExitReason> {
         config.data_dir = self.dir.path().to_owned();
+        // A real volume has this marker beside its stores, but a simulated snapshot has only the stores.
+        std::fs::write(config.data_dir.join("allows-plaintext"), "")?;
         // The default depends on the machine that runs the simulator.
         config.limits.threads.get_or_insert(1);
         config.validate()?;

@@ -96,9 +96,12 @@ fn concurrent_joins_and_leave_converge_on_one_ring() {
         ]);
         let report = run_and_check(&knobs, &plan);
         let after_first_change = report.at(6900);
-        assert_eq!(
-            (after_first_change.proposed, after_first_change.transitions),
-            (3, 1),
+        // A member can report that its proposal has already lost. The administrator then repeats the request.
+        assert!(
+            matches!(
+                (after_first_change.proposed, after_first_change.transitions),
+                (3 | 4, 1)
+            ),
             "{after_first_change:?}"
         );
         assert_eq!(report.members, [0, 1, 2, 3, 5, 6], "{:?}", report.stats);
