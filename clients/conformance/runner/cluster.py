@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import errno
 import math
 import socket
 import threading
@@ -30,6 +31,33 @@ DEADLINE_SLACK_S, DEADLINE_SLACK_FACTOR = 0.3, 1.05
 SERVE_REQUESTS_MAX = 100
 
 
+def bind(host: str, port: int) -> socket.socket:
+    sock = socket.socket(socket.AF_INET6 if ":" in host else socket.AF_INET)
+    try:
+        sock.bind((host, port))
+    except OSError:
+        sock.close()
+        raise
+    return sock
+
+
+def bind_both(host: str, other_host: str) -> tuple[socket.socket, socket.socket]:
+    """Binds the same free port at two addresses."""
+    while True:
+        sock = bind(host, 0)
+        try:
+            return sock, bind(other_host, sock.getsockname()[1])
+        except OSError as error:
+            sock.close()
+            if error.errno != errno.EADDRINUSE:
+                raise
+
+
+def address_of(sock: socket.socket) -> str:
+    host, port = sock.getsockname()[:2]
+    return f"[{host}]:{port}" if ":" in host else f"{host}:{port}"
+
+
 class MockCluster:
     """The gRPC servers of one vector, on loopback. They respond according to the current script.
 
@@ -52,17 +80,19 @@ class MockCluster:
         # These sockets reserve the ports. They do not listen, so a port without a server refuses connections.
         nodes, members = vector.get("nodes", 1), vector.get("members", {})
         endpoints = nodes + vector.get("down", 0)
-        family, host = (socket.AF_INET6, "[::1]") if vector.get("ipv6") else (socket.AF_INET, "127.0.0.1")
-        self._sockets = [socket.socket(family) for _ in range(endpoints + len(members))]
-        for sock in self._sockets:
-            sock.bind((host.strip("[]"), 0))
-        self._addresses = [f"{host}:{sock.getsockname()[1]}" for sock in self._sockets]
-        for index, spec in enumerate(members.values(), endpoints):
+        host, other_host = ("::1", "127.0.0.1") if vector.get("ipv6") else ("127.0.0.1", "::1")
+        self._sockets = [bind(host, 0) for _ in range(endpoints)]
+        # A member's wrong `host` must not lead to a mock of another program, so its port is reserved there too.
+        self._decoys: dict[str, socket.socket] = {}
+        for name, spec in members.items():
             if "port_of" in spec:
-                port = self._sockets[endpoints + list(members).index(spec["port_of"])].getsockname()[1]
-                self._sockets[index].close()
-                self._sockets[index], self._addresses[index] = socket.socket(socket.AF_INET6), f"[::1]:{port}"
-                self._sockets[index].bind(("::1", port))
+                sock = self._decoys[spec["port_of"]]
+            elif "host" in spec or any(other.get("port_of") == name for other in members.values()):
+                sock, self._decoys[name] = bind_both(host, other_host)
+            else:
+                sock = bind(host, 0)
+            self._sockets.append(sock)
+        self._addresses = [address_of(sock) for sock in self._sockets]
         self.ring = MockRing(vector, self._addresses[endpoints:], self)
         self.identities = Identities(members)
         names = ["E", *(f"E{number}" for number in range(2, endpoints + 1)), *members]
@@ -90,7 +120,7 @@ class MockCluster:
         self.nat.close()
         for server in self._servers:
             server.stop(None)
-        for sock in self._sockets:
+        for sock in *self._sockets, *self._decoys.values():
             sock.close()
 
     def _start_servers(self, is_up: list[bool]) -> None:

@@ -65,11 +65,13 @@ def read_status(program: Program) -> dict[str, Any]:
 
 def warm_up(label: str, goal: dict[str, Any], limit_s: float, cluster: MockCluster, program: Program) -> None:
     """Reads one key after another until the client's background work has reached the goal."""
-    deadline = time.monotonic() + limit_s
+    deadline = 0.0
     unreached = set(goal.get("reaches", []))
     for number in itertools.count():
         script = cluster.script = WarmUpScript(cluster)
         answer = program.call({"call": "get", "key": f"warm-up-{number}"})
+        # A program's first call loads its gRPC library, which takes a JVM many seconds on a busy machine.
+        deadline = deadline or time.monotonic() + limit_s
         raise_first(label, cluster.mismatches + script.mismatches)
         if "error" in answer:
             raise Mismatch(f"{label}: {answer}")
