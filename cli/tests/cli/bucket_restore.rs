@@ -271,6 +271,6 @@ async fn removing_the_ttl_of_a_bucket_warns_that_its_values_still_expire() {
         ("36500d", false),
     ] {
         let output = fixture.run(&format!("bucket set carts --ttl {ttl}")).await;
-        assert_eq!(output.stderr.contains("--ttl 36500d"), is_warned, "{output}");
+        assert_eq!(output.stderr.contains("still expires"), is_warned, "{output}");
     }
 }

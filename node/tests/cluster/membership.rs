@@ -312,13 +312,15 @@ async fn early_write_is_discarded_when_the_next_ring_omits_the_receiver() {
 #[tokio::test(flavor = "multi_thread")]
 async fn node_of_another_cluster_is_rejected() {
     let mut spec = ClusterSpec::new(1, 0).with_factor(1);
-    let first = Cluster::start(spec.clone()).await;
+    let first = Cluster::unassigned(spec.clone()).await;
     spec.nodes = 1;
     let second = Cluster::unassigned(spec).await;
     let mut request = second.join_request(0);
     request.cluster_id = vec![3; 16].into();
     request.seeds = vec![first.node(0).peer.to_string()];
+    // The join would be rejected if its seed already had a cluster.
     second.admin(0).join(request).await.unwrap();
+    first.form(first.bootstrap_request()).await;
     let header_of = |sender: &str, cluster: &[u8], recipient: &str| {
         Some(peer::Header {
             cluster_id: Bytes::copy_from_slice(cluster),
