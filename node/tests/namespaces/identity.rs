@@ -176,7 +176,8 @@ fn swapped_or_reused_addresses_do_not_confuse_node_identity() {
         let outcome = writers.stop().await;
         world.ring.stop(&name(3)).await.unwrap();
         let foreign = world.ring.scratch_dir().join("foreign");
-        let outside_node = OutsideNode::start(&world, 3, &foreign, &[4, 5]).await;
+        // A node rejects a bootstrap if its seeds have a cluster, so it gets them afterwards.
+        let without_seeds = OutsideNode::start(&world, 3, &foreign, &[]).await;
         let address = world.ring.nodes()[2].addresses();
         let request = BootstrapRequest {
             cluster_id: Bytes::from_static(&[7; 16]),
@@ -198,6 +199,8 @@ fn swapped_or_reused_addresses_do_not_confuse_node_identity() {
             },
         )
         .await;
+        drop(without_seeds);
+        let outside_node = OutsideNode::start(&world, 3, &foreign, &[4, 5]).await;
         let foreign_client = world.client_of(&[3]).await;
         until("the other cluster accepts a write", async || {
             foreign_client.put("foreign", "1", &Context::none()).await.is_ok()
