@@ -138,6 +138,7 @@ pub async fn apply<A: Admin>(
     mutant!("PauseFreezesBudget", let needs_budget = false);
     if plan.state.writes_objects() && cluster.initialized {
         pvcs::update_metadata(client, cluster, observed, &mut outcome).await;
+        Box::pin(pods::update_labels(client, cluster, observed, &mut outcome)).await;
         Box::pin(objects::write_all(
             client,
             cluster,

@@ -18,6 +18,7 @@ use super::{
     message::format_list,
     model::{
         cluster::{Defaults, RestoreState, ValidatedCluster, ValidatedZone, ZoneLayout},
+        endpoints::Exclusion,
         observed::Observed,
         regions::parse_address,
         restarts,
@@ -126,6 +127,7 @@ pub fn validate(
                 .map(|requested| requested.security),
             ..spec.clone()
         },
+        exclusion: Exclusion::of(observed, &rings),
         rings,
         tls_migration: None,
         restore: restore_state::state(cluster),

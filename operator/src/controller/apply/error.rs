@@ -46,7 +46,7 @@ pub enum ApplyError {
     /// The pod was modified concurrently or could not be evicted.
     #[error("cannot restart pod {pod}: {source}")]
     Restart { pod: String, source: Box<kube::Error> },
-    /// The pod could not be resized in place, or its scheduling gates could not be removed.
+    /// The pod could not be resized in place, or its metadata or scheduling gates could not be changed.
     #[error("cannot {operation} pod {pod}: {source}")]
     PatchPod {
         operation: &'static str,

@@ -1,4 +1,4 @@
-//! Restarts and resizes pods.
+//! Restarts, resizes and labels pods.
 
 use std::collections::BTreeSet;
 
@@ -14,7 +14,7 @@ use kube::{
 use serde_json::{Value, json};
 
 use super::{
-    ApplyError, admission,
+    ApplyError, Outcome, admission,
     error::{patch_error, restart_error},
     patch_params,
 };
@@ -167,6 +167,29 @@ pub(super) async fn remove_gates(
     patched
         .map(drop)
         .map_err(|source| patch_error("remove the scheduling gates of", pod, source))
+}
+
+/// Adds or removes the label by which the Services exclude dead members.
+pub(super) async fn update_labels(
+    client: &Client,
+    cluster: &ValidatedCluster,
+    observed: &Observed,
+    outcome: &mut Outcome,
+) {
+    let params = patch_params();
+    let api = Api::<Pod>::namespaced(client.clone(), &cluster.namespace);
+    for (name, in_service) in cluster.exclusion.label_changes(observed) {
+        let change = json!({"metadata": {
+            "uid": observed.pods[name].uid,
+            "labels": {names::IN_SERVICE: in_service.then_some("true")},
+        }});
+        let patched = api.patch(name, &params, &Patch::Merge(&change)).await;
+        outcome.record(patched.map_err(|source| ApplyError::PatchPod {
+            operation: "label",
+            pod: name.into(),
+            source: Box::new(source),
+        }));
+    }
 }
 
 /// Copies each StatefulSet's restart request to the pods that have yet to restart, so that the request

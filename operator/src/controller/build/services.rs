@@ -1,5 +1,7 @@
 //! The headless Service of the nodes, and the Services for clients and for other regions.
 
+use std::collections::BTreeMap;
+
 use dynamo_tls::regions;
 use k8s_openapi::{
     api::core::v1::{Service, ServicePort, ServiceSpec},
@@ -51,7 +53,7 @@ pub(super) fn nodes(cluster: &ValidatedCluster, dual_stack: bool) -> Service {
 /// Builds the client Service, which routes only to ready pods.
 pub(super) fn client(cluster: &ValidatedCluster, dual_stack: bool) -> Service {
     let wanted = &cluster.spec.service;
-    let mut selector = names::selector(&cluster.name);
+    let mut selector = serving_pods(cluster);
     if cluster.restore == Some(RestoreState::Pending) {
         // No pod has this label, so the Service has no endpoints until the restore finishes.
         selector.insert(names::RESTORE.into(), restore_state::DONE.into());
@@ -86,12 +88,19 @@ pub(super) fn region(cluster: &ValidatedCluster, dual_stack: bool) -> Option<Ser
             load_balancer_source_ranges: non_empty(&wanted.load_balancer_source_ranges),
             load_balancer_class: wanted.load_balancer_class,
             ip_family_policy: family_policy(dual_stack),
-            selector: Some(names::selector(&cluster.name)),
+            selector: Some(serving_pods(cluster)),
             ports: Some(vec![port(names::REGION_PORT, regions::PORT.into(), None)]),
             ..ServiceSpec::default()
         }),
         status: None,
     })
+}
+
+/// Returns the selector of the pods that may receive requests from clients and other regions.
+fn serving_pods(cluster: &ValidatedCluster) -> BTreeMap<String, String> {
+    let mut selector = names::selector(&cluster.name);
+    selector.extend(cluster.exclusion.selector_label());
+    selector
 }
 
 fn non_empty(items: &[String]) -> Option<Vec<String>> {

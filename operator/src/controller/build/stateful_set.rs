@@ -71,6 +71,13 @@ pub(super) fn stateful_set(
             name: names::REPAIR.into(),
         }]);
     }
+    // Also added after hashing, because the operator labels the running pods.
+    let labels = template
+        .metadata
+        .get_or_insert_default()
+        .labels
+        .get_or_insert_default();
+    labels.extend(cluster.exclusion.template_label());
     let pods = if cluster.should_stop { 0 } else { zone.pods };
     let set = StatefulSet {
         metadata,

@@ -7,6 +7,7 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::OwnerReference;
 use serde::{Deserialize, Serialize};
 
 use super::{
+    endpoints::Exclusion,
     objects::{PodInfo, RestartRequests},
     rings::Rings,
     tls::TlsMigration,
@@ -52,6 +53,8 @@ pub struct ValidatedCluster {
     pub new_image: Option<String>,
     /// The serving ring and any proposed ring, combined from the members' reports.
     pub rings: Rings,
+    /// The dead members' pods that the Services must not select.
+    pub exclusion: Exclusion,
     /// The state of the migration between plaintext and TLS, or `None` if the cluster does not use TLS.
     pub tls_migration: Option<TlsMigration>,
     /// The state of the initial restore, or `None` if the cluster was not created from a backup.

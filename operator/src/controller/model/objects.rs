@@ -9,7 +9,7 @@ use k8s_openapi::{
         apps::v1::StatefulSet,
         core::v1::{Node, PersistentVolumeClaim, Pod, PodCondition, PodSpec},
     },
-    apimachinery::pkg::apis::meta::v1::{OwnerReference, Time},
+    apimachinery::pkg::apis::meta::v1::{ObjectMeta, OwnerReference, Time},
 };
 use kube::{Resource, ResourceExt as _};
 
@@ -69,6 +69,8 @@ pub struct StatefulSetInfo {
     pub template_edits: TemplateEdits,
     /// True if new pods mount the certificate directory.
     pub mounts_certificates: bool,
+    /// True if new pods get the label [`names::IN_SERVICE`].
+    pub in_service: bool,
 }
 
 /// The `restartedAt` values of one StatefulSet, each with the creation time of its first revision. The values
@@ -118,6 +120,8 @@ pub struct PodInfo {
     pub unscheduled_since: Option<Timestamp>,
     /// True if the pod mounts the certificate directory.
     pub mounts_certificates: bool,
+    /// True if the pod has the label [`names::IN_SERVICE`].
+    pub in_service: bool,
 }
 
 /// A container's state, as reported by Kubernetes.
@@ -303,6 +307,7 @@ impl From<&StatefulSet> for StatefulSetInfo {
             restarted_at: template_annotation(set, names::RESTARTED_AT),
             template_edits: set.into(),
             mounts_certificates: mounts_certificates(&pod),
+            in_service: spec.template.metadata.as_ref().is_some_and(is_in_service),
             gated: pod.scheduling_gates.is_some_and(|gates| !gates.is_empty()),
             current: set.status.as_ref().and_then(|status| status.observed_generation)
                 == set.metadata.generation,
@@ -320,6 +325,14 @@ pub fn template_hash(set: &StatefulSet) -> Option<String> {
 pub fn template_annotation(set: &StatefulSet, key: &str) -> Option<String> {
     let metadata = set.spec.as_ref()?.template.metadata.as_ref()?;
     metadata.annotations.as_ref()?.get(key).cloned()
+}
+
+fn is_in_service(metadata: &ObjectMeta) -> bool {
+    let label = metadata
+        .labels
+        .as_ref()
+        .and_then(|all| all.get(names::IN_SERVICE));
+    label.is_some_and(|value| value == "true")
 }
 
 fn pvc_size(pvc: &PersistentVolumeClaim) -> Option<Quantity> {
@@ -426,6 +439,7 @@ impl From<&Pod> for PodInfo {
                 .and_then(|spec| spec.scheduling_gates.as_ref())
                 .is_some_and(|gates| !gates.is_empty()),
             mounts_certificates: pod.spec.as_ref().is_some_and(mounts_certificates),
+            in_service: is_in_service(&pod.metadata),
             evacuate: annotation(names::EVACUATE).as_deref() == Some("true"),
             unscheduled_since: unschedulable_condition(pod).map(|condition| {
                 let since: Option<&Time> = condition

@@ -2,6 +2,7 @@
 
 use dynamo_proto::{admin as pb, v1};
 use jiff::Timestamp;
+use kube::ResourceExt as _;
 use serde_json::json;
 
 use super::{
@@ -10,7 +11,7 @@ use super::{
     status::{condition_summary, status_of},
 };
 use crate::controller::{
-    model::objects::{ContainerStatus, ObjectVersion, PvcInfo, VolumeLoss},
+    model::objects::{ContainerStatus, ObjectVersion, PvcInfo, StatefulSetInfo, VolumeLoss},
     names,
     plan::{ReconcileState, Step},
     ring_change::{NextRing, plan_hash},
@@ -162,6 +163,57 @@ fn dead_member_keeps_its_pod_while_another_member_waits_for_its_writes() {
     assert!(limit_s > 7 * 86_400, "the cluster is stalled after {limit_s} s");
     world.report("demo-c-0", |report| report.awaited_dead.clear());
     assert_eq!(world.pods(), sets(&[1, 1, 1]));
+}
+
+#[test]
+fn services_exclude_a_ready_dead_member_once_all_other_pods_have_the_label() {
+    let mut world = World::serving(json!({"members": 4}));
+    world.spec(&json!({"members": 3}));
+    world.settle();
+    world.make_unreachable("demo-a-1");
+    world.report("demo-c-0", |report| report.awaited_dead = vec!["demo-a-1".into()]);
+    let is_selected = |world: &World| {
+        let selector = world.desired().client_service.spec.unwrap().selector.unwrap();
+        selector.contains_key(names::IN_SERVICE)
+    };
+    let changes = |world: &World| {
+        json!(
+            world
+                .validated()
+                .unwrap()
+                .exclusion
+                .label_changes(&world.observed)
+        )
+    };
+
+    assert_eq!(
+        changes(&world),
+        json!({"demo-a-0": true, "demo-b-0": true, "demo-c-0": true})
+    );
+    for set in world.desired().stateful_sets {
+        assert!(!is_selected(&world), "a recreated pod would receive no requests");
+        let (built, observed) = (StatefulSetInfo::from(&set), &mut world.observed.stateful_sets);
+        let observed = observed.get_mut(&set.name_any()).unwrap();
+        assert_eq!(
+            built.template_hash, observed.template_hash,
+            "the label restarts no pod"
+        );
+        observed.in_service = built.in_service;
+    }
+    for pod in ["demo-a-0", "demo-b-0", "demo-c-0"] {
+        assert!(!is_selected(&world), "{pod} would receive no requests");
+        world.pod(pod, |pod| pod.in_service = true);
+    }
+    assert!(is_selected(&world));
+    assert_eq!(changes(&world), json!({}));
+
+    // The dead member's pod was recreated from the labelled template.
+    world.pod("demo-a-1", |pod| pod.in_service = true);
+    assert_eq!(changes(&world), json!({"demo-a-1": false}));
+
+    world.report("demo-c-0", |report| report.awaited_dead.clear());
+    assert!(!is_selected(&world));
+    assert_eq!(changes(&world), json!({}));
 }
 
 /// A missing response never counts as confirmation that a member has left.
