@@ -5,7 +5,8 @@
 
 PRODUCTION=docs/production.md
 PRODUCTION_TESTS=(production_manifest_deploys application_has_only_its_grants client_certificate_works_outside
-    backup_job_runs monitoring_commands_work changes_keep_the_data lost_disk_is_rebuilt cluster_stops_and_is_deleted)
+    backup_job_runs monitoring_commands_work bad_change_is_diagnosed_and_reverted lost_node_commands_are_accepted
+    changes_keep_the_data lost_disk_is_rebuilt cluster_stops_and_is_deleted)
 
 # Replaces the names and sizes that kind lacks. Its three workers share the machine's cores, and there is no S3.
 adapt_to_kind() {
@@ -85,6 +86,25 @@ monitoring_commands_work() {
     run_adapted docs/monitoring.md "Web UI" 's|$| \&\ntrap "kill $!" EXIT\
 curl --fail --silent --retry 20 --retry-connrefused --retry-delay 1 localhost:9700/|'
     expect '<title>'
+}
+
+bad_change_is_diagnosed_and_reverted() {
+    local crashed="kubectl get pods --output 'jsonpath={.items[?(@.status.containerStatuses[0].restartCount>0)].metadata.name}' \
+        --selector app.kubernetes.io/component=node"
+    cp "$WORK/demo.yaml" "$WORK/previous.yaml"
+    # The image has no node, so the first restarted pod crashes.
+    run_commands "sed 's/^  members:/  image: dynamoctl:dev\n&/' $WORK/demo.yaml | kubectl apply -f -"
+    run_step "\$ $crashed # repeat until a pod has crashed" 'demo-zone-...'
+    run_adapted docs/recovery.md "A member is down" "s/demo-zone-b-0/$(<"$WORK/output")/"
+    run_adapted docs/operator.md "Revert a bad change"
+    expect_ready_with_data
+}
+
+# Later tests need all Kubernetes nodes, so the API server only validates these commands.
+lost_node_commands_are_accepted() {
+    run_adapted docs/recovery.md "A Kubernetes node is lost" "s/worker-1.*/& --dry-run=server/; s/worker-1/$CLUSTER-worker/"
+    expect 'deleted \(server dry run\)'
+    expect 'tainted \(server dry run\)'
 }
 
 changes_keep_the_data() {

@@ -2,12 +2,12 @@
 # Sourced by e2e/quickstart: runs the examples of a Markdown page, and checks the output that they show.
 # The caller sets WORK to a temporary directory.
 
-# code_blocks FILE HEADING LANGUAGE: prints the code blocks of a language between a heading and the next. The
-# heading `*` selects the whole page.
+# code_blocks FILE HEADING LANGUAGE: prints the code blocks of a language between a heading and the next, which may
+# be indented. The heading `*` selects the whole page.
 code_blocks() {
     awk -v heading="$2" -v fence="\`\`\`$3" '
-        /^```/ { in_block = !in_block; is_selected = in_block && in_section && $0 == fence; next }
-        is_selected { print; found = 1 }
+        /^ *```/ { indent = index($0, "`"); in_block = !in_block; is_selected = in_block && in_section && substr($0, indent) == fence; next }
+        is_selected { print substr($0, indent); found = 1 }
         !in_block && /^#+ / { in_section = heading == "*" || substr($0, index($0, " ") + 1) == heading }
         END { exit !found }
     ' "$1" || die "$1 has no $3 block below '$2'"
