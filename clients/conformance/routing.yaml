@@ -98,7 +98,7 @@
     - warm_up: {route: [A, B, C, D, E]}
     - {call: {call: get, key: a}, times: 4, requests: *at_a}
 
-- name: routing, other requests go to the endpoint
+- name: routing, other requests go to the endpoint first
   options: *unhedged
   members: &one {A: {}}
   ring: &only_a {primaries: [[A]]}

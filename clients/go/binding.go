@@ -84,6 +84,11 @@ func (b *binding) canUseMembers(o *operation) bool {
 	return isSilent && o.timeLeft()-o.attemptTimeout <= o.attemptTimeout/2
 }
 
+// canWatchAtMembers returns false after an idle period if an endpoint has led to another cluster.
+func (b *binding) canWatchAtMembers() bool {
+	return !b.hasExpired.Load() || !b.isInDoubt.Load() && !b.isUndecided.Load()
+}
+
 // timeout returns the timeout of a check or an identification. The maximum guards against an overflow.
 func (b *binding) timeout() time.Duration {
 	return max(b.router.attemptTimeout, b.router.attemptTimeout+checkConnectTimeout)

@@ -103,7 +103,8 @@ func (m *member) connect(credentials streamCredentials, epoch uint64, ip string)
 	if err != nil {
 		return nil
 	}
-	conn, err := dial(target, net.JoinHostPort(cmp.Or(ip, target.host), target.port), credentials.identity,
+	address := net.JoinHostPort(cmp.Or(ip, target.host), target.port)
+	conn, err := dial(target, address, credentials.identity,
 		grpc.WithStaticStreamWindowSize(windowBytes), grpc.WithStaticConnWindowSize(windowBytes))
 	if err != nil {
 		return nil
@@ -117,7 +118,7 @@ func (m *member) connect(credentials streamCredentials, epoch uint64, ip string)
 	}
 	timeout := m.router.attemptTimeout
 	s := startStream(m.router.ctx, conn, headers, timeout, m.onStreamEnd, m.router.replaceSilent)
-	s.credentials = credentials
+	s.credentials, s.endpoint, s.address = credentials, target, address
 	events := make(chan event, eventsPerCall)
 	s.send(&pb.Request{
 		TimeoutMs: milliseconds32(timeout), Request: &pb.Request_GetRing{GetRing: &pb.GetRingRequest{KnownEpoch: epoch}},

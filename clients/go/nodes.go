@@ -5,6 +5,7 @@ import (
 	"math/rand/v2"
 	"net"
 	"net/netip"
+	"slices"
 	"strings"
 	"sync"
 	"sync/atomic"
@@ -64,6 +65,8 @@ type node struct {
 	endpoint endpoint
 	address  string
 	inFlight atomic.Int64
+	// Whether the node is a member that replaces the endpoints. See router.fallbackNodes.
+	isMember bool
 
 	mu           sync.Mutex
 	identity     *identity
@@ -127,11 +130,11 @@ func (p *nodePool) snapshot(ctx context.Context) ([]*node, *failure) {
 	return nil, &failure{code: codes.Unavailable, message: message}
 }
 
-// size returns the number of addresses.
-func (p *nodePool) size() int {
+// endpointNodes returns the current nodes, without a refresh.
+func (p *nodePool) endpointNodes() []*node {
 	p.mu.Lock()
 	defer p.mu.Unlock()
-	return len(p.list)
+	return p.list
 }
 
 func (p *nodePool) currentIdentity() *identity {
@@ -335,14 +338,14 @@ func (n *node) close() {
 
 // pick returns the best node for a request's next attempt. Nodes that were already tried, are disconnected or are
 // ejected rank last. Among equals it picks the fewest requests in flight, so that a slow node gets less load, and
-// breaks ties round-robin.
-func (p *nodePool) pick(ctx context.Context, attemptsByNode map[*node]int) (*node, *failure) {
+// breaks ties round-robin. The fallbacks compete with the endpoints.
+func (p *nodePool) pick(ctx context.Context, attemptsByNode map[*node]int, fallbacks ...*node) (*node, *failure) {
 	list, failed := p.snapshot(ctx)
 	if failed != nil {
 		return nil, failed
 	}
 	now := time.Now()
-	best := bestNode(list, p.rotation.Add(1), attemptsByNode, now)
+	best := bestNode(append(slices.Clip(list), fallbacks...), p.rotation.Add(1), attemptsByNode, now)
 	best.claimProbe(now)
 	return best, nil
 }
@@ -390,6 +393,12 @@ func (n *node) rank(now time.Time) int {
 		rank += 4
 	}
 	return rank
+}
+
+func (n *node) isEjected(now time.Time) bool {
+	n.mu.Lock()
+	defer n.mu.Unlock()
+	return now.Before(n.ejectedUntil)
 }
 
 // claimProbe lets a single request probe a node whose ejection has ended. Other requests avoid the node until the

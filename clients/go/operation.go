@@ -76,7 +76,7 @@ func (o *operation) attemptTimeoutMs() uint32 {
 	return max(milliseconds32(min(o.attemptTimeout, o.timeLeft())), 1)
 }
 
-// call sends a unary request to the endpoints, with retries.
+// call sends a unary request that is not a single-key request, with retries.
 func (o *operation) call(method string, isWrite bool, request, reply proto.Message) error {
 	return o.retry(isWrite, func(ctx context.Context, conn *grpc.ClientConn, options ...grpc.CallOption) error {
 		return conn.Invoke(ctx, service+method, request, reply, options...)
@@ -102,7 +102,7 @@ func openStream(
 // sendFunc makes one attempt. It returns a gRPC error, or a *failure for an error inside a successful response.
 type sendFunc func(context.Context, *grpc.ClientConn, ...grpc.CallOption) error
 
-// retry attempts a request on one endpoint after another, until it succeeds, fails permanently or times out.
+// retry attempts a request on one node after another, until it succeeds, fails permanently or times out.
 func (o *operation) retry(isWrite bool, send sendFunc) error {
 	return o.retryRouted(isWrite, nil, send)
 }
@@ -180,14 +180,18 @@ func (o *operation) attempt(request *keyRequest, send sendFunc) (string, *failur
 			return o.attemptAtMember(request, target, send)
 		}
 	}
-	node, failed := shared.nodes.pick(o.ctx, o.attemptsByNode)
+	var fallbacks []*node
+	if request == nil && !o.hasRetriedDenial && shared.router.binding.canUseMembers(o) {
+		fallbacks = shared.router.fallbackNodes(o.attemptsByNode)
+	}
+	node, failed := shared.nodes.pick(o.ctx, o.attemptsByNode, fallbacks...)
 	if failed != nil {
 		return "", failed
 	}
 	return node.address, o.attemptAtEndpoint(node, send)
 }
 
-// attemptAtEndpoint sends one request to one endpoint, and updates the endpoint's health from the result.
+// attemptAtEndpoint sends one request to an endpoint or a fallback node, and updates the node's health from the result.
 func (o *operation) attemptAtEndpoint(node *node, send sendFunc) *failure {
 	o.attemptsByNode[node]++
 	o.attempts++

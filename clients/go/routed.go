@@ -39,7 +39,7 @@ func (r *keyRequest) bestPrimary(router *router) (candidate, bool) {
 // selectMember returns the member for the request's next attempt, or false if the attempt goes to an endpoint.
 func (r *keyRequest) selectMember(router *router) (candidate, bool) {
 	target, ok := r.bestPrimary(router)
-	if !ok && len(r.tried) > 0 && r.endpointAttempts >= router.nodes.size() {
+	if !ok && len(r.tried) > 0 && r.endpointAttempts >= len(router.nodes.endpointNodes()) {
 		r.tried, r.endpointAttempts = nil, 0
 		target, ok = r.bestPrimary(router)
 	}

@@ -5,6 +5,7 @@ import (
 	"errors"
 	"log/slog"
 	"maps"
+	"math/rand/v2"
 	"slices"
 	"sync"
 	"sync/atomic"
@@ -33,6 +34,8 @@ type router struct {
 	isBackground   bool
 	zone           string
 	attemptTimeout time.Duration
+	// The position in the ring of the preferred fallback node. It is random, to spread the clients over the members.
+	fallbackOffset uint64
 	// ctx ends when the client is closed.
 	ctx    context.Context
 	cancel context.CancelCauseFunc
@@ -43,6 +46,8 @@ type router struct {
 	hasReachedMember atomic.Bool
 
 	unreachableWarning, zoneWarning sync.Once
+	// Whether the last request for the ring failed at an endpoint. Only the refresh in progress uses it.
+	hasRingEndpointFailed bool
 
 	mu                   sync.Mutex
 	isFetching           bool
@@ -65,6 +70,7 @@ type streamCredentials struct {
 func newRouter(nodes *nodePool, s *settings, onMove func()) *router {
 	r := &router{
 		nodes: nodes, isEnabled: *s.routing, isBackground: s.isBackground, zone: *s.zone, attemptTimeout: s.attemptTimeout,
+		fallbackOffset: rand.Uint64N(1 << 32),
 	}
 	r.binding = &binding{router: r, onMove: onMove}
 	r.ctx, r.cancel = context.WithCancelCause(context.Background())
@@ -130,8 +136,22 @@ func (r *router) replaceSilent(since time.Time) {
 	r.nodes.reconnectSilent(since)
 }
 
+// requestRing requests the ring from an endpoint, or from a ready member if the last request failed at an endpoint.
+func (r *router) requestRing() (*pb.GetRingResponse, *failure) {
+	request := &pb.GetRingRequest{WithPrimaries: true}
+	if r.hasRingEndpointFailed {
+		if members, ok := r.memberNodes(rand.Uint64N(1<<32), func(*node) bool { return true }); ok {
+			r.hasRingEndpointFailed = false
+			return r.getRing(r.binding.withCluster(r.ctx), members[0].connection(), request, r.attemptTimeout)
+		}
+	}
+	reply, failed := r.getRingFromEndpoint(request, r.attemptTimeout)
+	r.hasRingEndpointFailed = failed != nil
+	return reply, failed
+}
+
 func (r *router) refreshRing() {
-	reply, failed := r.getRingFromEndpoint(&pb.GetRingRequest{WithPrimaries: true}, r.attemptTimeout)
+	reply, failed := r.requestRing()
 	r.mu.Lock()
 	defer r.mu.Unlock()
 	r.isFetching = false

@@ -36,8 +36,14 @@ type stream struct {
 	credentials streamCredentials
 	timeout     time.Duration // of each call
 	openedAt    time.Time
-	// cancel ends the Serve call and closes the connection.
+	// The member's name, and the address that conn leads to.
+	endpoint endpoint
+	address  string
+	// See member.fallbackNode. Guarded by the member's mutex.
+	fallback *node
+	// cancel ends the Serve call, and closes the connection and done.
 	cancel context.CancelFunc
+	done   <-chan struct{}
 	// wake signals the sender that queue or isDraining has changed.
 	wake     chan struct{}
 	lastID   atomic.Uint64
@@ -91,7 +97,7 @@ func startStream(
 	ctx, cancel := context.WithCancel(metadata.NewOutgoingContext(ctx, headers))
 	context.AfterFunc(ctx, func() { _ = conn.Close() })
 	s := &stream{
-		conn: conn, headers: headers, timeout: timeout, openedAt: time.Now(), cancel: cancel,
+		conn: conn, headers: headers, timeout: timeout, openedAt: time.Now(), cancel: cancel, done: ctx.Done(),
 		onEnd: onEnd, onSilence: onSilence, wake: make(chan struct{}, 1), unanswered: map[uint64]*call{},
 	}
 	go func() {

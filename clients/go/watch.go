@@ -103,8 +103,13 @@ func (w *watch) run() error {
 		return o.newError(ErrInvalid, "the Silence timeout must be positive")
 	}
 	for {
-		o.client.shared.router.binding.onAttempt()
-		node, failed := o.client.shared.nodes.pick(o.caller, o.attemptsByNode)
+		router := o.client.shared.router
+		router.binding.onAttempt()
+		var fallbacks []*node
+		if router.binding.canWatchAtMembers() {
+			fallbacks = router.fallbackNodes(o.attemptsByNode)
+		}
+		node, failed := o.client.shared.nodes.pick(o.caller, o.attemptsByNode, fallbacks...)
 		o.lastNode = ""
 		if failed == nil {
 			o.attemptsByNode[node]++
@@ -123,7 +128,10 @@ func (w *watch) run() error {
 			// The watch has fitted before, so other clients' watches may be the cause.
 			slog.WarnContext(o.caller, "dynamo: the node has no memory left for the watch; retrying", "error", o.lastError())
 			pause, w.tooLargePause = w.tooLargePause, min(2*w.tooLargePause, tooLargePauseMax)
-		case !failed.isRetryable() && !o.recoverFromDenial(failed):
+		case o.recoverFromDenial(failed):
+			// The endpoints have the new credentials first.
+			clear(o.attemptsByNode)
+		case !failed.isRetryable():
 			return o.lastError()
 		}
 		w.onAlive(0, w.replicas, o.lastError())
@@ -177,6 +185,10 @@ func (w *watch) follow(n *node) error {
 		switch event := event.GetEvent().(type) {
 		case *pb.WatchEvent_Alive:
 			n.onResponse()
+			if n.isMember {
+				// A switch of the endpoints does not end this stream, so only a check can detect it.
+				binding.onAttempt()
+			}
 			w.replicas = int(event.Alive.GetReplicas())
 			w.onAlive(int(event.Alive.GetFollowed()), w.replicas, nil)
 		case *pb.WatchEvent_Changed:

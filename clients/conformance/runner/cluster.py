@@ -76,7 +76,7 @@ class MockCluster:
         """The deviations of background requests, which belong to no call."""
         self.node_names, self.op_ids = Bindings(), Bindings()
         self.failed_at: dict[str, float] = {}
-        self._servers: list[grpc.Server] = []
+        self._servers: dict[str, grpc.Server] = {}
         # These sockets reserve the ports. They do not listen, so a port without a server refuses connections.
         nodes, members = vector.get("nodes", 1), vector.get("members", {})
         endpoints = nodes + vector.get("down", 0)
@@ -118,7 +118,7 @@ class MockCluster:
     def __exit__(self, *_: object) -> None:
         self._starter.join()
         self.nat.close()
-        for server in self._servers:
+        for server in self._servers.values():
             server.stop(None)
         for sock in *self._sockets, *self._decoys.values():
             sock.close()
@@ -129,7 +129,11 @@ class MockCluster:
             server = grpc.server(ThreadPoolExecutor(64), [_Handler(self, address)])
             server.add_insecure_port(address)
             server.start()
-            self._servers.append(server)
+            self._servers[self._names[address]] = server
+
+    def stop(self, name: str) -> None:
+        """Closes a node's connections. The node refuses new ones."""
+        self._servers.pop(name).stop(None).wait()
 
     def handle(self, node: str, method: str, request: Message, context: grpc.ServicerContext) -> Iterator[Message]:
         """Handles a unary or server-streaming call."""
@@ -154,7 +158,7 @@ class MockCluster:
         if method == "Watch":
             script.watches.append(ended)
         if member := self.ring.member_at(node):
-            member.check_unary_call(method, context)
+            member.check_call(method, context)
         response = self.ring.respond(request) if method == "GetRing" else script.respond(node, method, request)
         if "leads_to" in response:
             self.identities.change(response)
@@ -164,7 +168,7 @@ class MockCluster:
             abort(context, response["fail"])
 
     def handle_serve(self, node: str, messages: Iterator[Any], context: grpc.ServicerContext) -> Iterator[Message]:
-        """Handles a Serve stream to an endpoint, which may outlive a call. Responds to each request as it arrives."""
+        """Handles a Serve stream without a handshake, which may outlive a call. Responds to each request at once."""
         context.send_initial_metadata(())
         for message in messages:
             script = self._current_script(context)
@@ -227,13 +231,18 @@ class _Handler(grpc.GenericRpcHandler):  # type: ignore[type-arg]
             return self._cluster.handle(self._address, method, message, context)
 
         def handle_serve(messages: Iterator[Message], context: grpc.ServicerContext) -> Iterator[Message]:
+            script = self._cluster.script
+            # Only the stream of a `delete_many` has a deadline.
+            is_batch = script and script.is_delete_many and context.time_remaining() < 3600
+            if member and not is_batch:
+                return member.serve(messages, context)
+            if member:
+                member.check_call(method, context)
             return self._cluster.handle_serve(self._address, messages, context)
 
         if method != "Serve":
             # On the wire, a stream of one message is the same as a unary response.
             return grpc.unary_stream_rpc_method_handler(handle, parse, serialize)
-        if member:
-            return grpc.stream_stream_rpc_method_handler(member.serve, parse, serialize)
-        if not self._cluster.has_serve:
+        if not member and not self._cluster.has_serve:
             return None
         return grpc.stream_stream_rpc_method_handler(handle_serve, parse, serialize)

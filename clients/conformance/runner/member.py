@@ -26,6 +26,8 @@ MESSAGE_BYTES_MAX = 64 * 1024
 PAUSE_MIN_S, PAUSE_MAX_S = 0.25, 8
 # How far a client's clock may be off, because of its resolution.
 CLOCK_SLACK_S = 0.02
+# The calls that a member receives in place of the endpoints.
+FALLBACK_METHODS = {"BatchGet", "BatchPut", "EnsureBucket", "GetRing", "ListKeys", "ReplicaGet", "Serve", "Watch"}
 
 
 class Member:
@@ -59,8 +61,14 @@ class Member:
         doublings = len(self.streams) - 1 if self.faulty_handshake else 0
         self._paused_until = time.monotonic() + min(PAUSE_MIN_S * 2**doublings, PAUSE_MAX_S)
 
-    def check_unary_call(self, method: str, context: grpc.ServicerContext) -> None:
-        if not any(stream.is_ready and stream.peer == context.peer() for stream in self.streams):
+    def check_call(self, method: str, context: grpc.ServicerContext) -> None:
+        """Checks a call that is not a request on the member's stream."""
+        if method in FALLBACK_METHODS:
+            if not any(stream.is_ready for stream in self.streams):
+                self.report(f"{method} arrived before a handshake had succeeded")
+            if (cluster := named_cluster(context)) != self.cluster_id:
+                self.report(f"the dynamo-cluster of {method} is {cluster!r}")
+        elif not any(stream.is_ready and stream.peer == context.peer() for stream in self.streams):
             self.report(f"{method} is not on the connection of a stream whose handshake has succeeded")
 
     def serve(self, messages: Iterator[Any], context: grpc.ServicerContext) -> Iterator[Message]:

@@ -198,15 +198,19 @@ class Script:
 
 
 class WarmUpScript(Script):
-    """Rejects a `Get` on every stream, so that the call visits all ready primaries and then an endpoint."""
+    """Rejects a `Get` on every stream, so that the call visits all ready primaries and then an endpoint.
 
-    def __init__(self, cluster: MockCluster) -> None:
+    With `members_reply`, the first member responds instead.
+    """
+
+    def __init__(self, cluster: MockCluster, members_reply: bool) -> None:
         super().__init__({"always": {"reply": {}}}, cluster)
+        self._members_reply = members_reply
 
     def respond(self, node: str, method: str, message: Message, envelope: Message | None = None) -> dict[str, Any]:
         response = super().respond(node, method, message, envelope)
         if envelope:
-            return {"fail": HARMLESS_FAILURE}
+            return response if self._members_reply else {"fail": HARMLESS_FAILURE}
         if self.cluster.node_names.name_of(node) in self.cluster.ring.members:
             self.mismatches.append("a member received a small request as a unary call")
         return response

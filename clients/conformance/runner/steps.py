@@ -27,21 +27,22 @@ def run_vector(
                     time.sleep(wait_ms / 1000)
                 case {"forget": reaction}:
                     cluster.nat.forget(reaction)
+                case {"stop": name}:
+                    cluster.stop(name)
                 case {"ring": ring}:
                     cluster.ring.spec = ring
                 case {"leads_to": _}:
                     cluster.identities.change(step)
                 case {"status": status}:
-                    if difference := find_difference(status, read_status(program), Script({}, cluster)):
-                        raise Mismatch(f"{label}: the status's {difference}")
+                    check_status(label, status, cluster, program)
                 case {"release": name}:
                     cluster.ring.members[name].streams[-1].release()
                 case {"reopen": True}:
                     open_client(cluster, program)
-                case {"warm_up": goal}:
-                    warm_up(label, goal, step.get("within_ms", BACKGROUND_S * 1000) / 1000, cluster, program)
+                case {"warm_up": _}:
+                    warm_up(label, step, cluster, program)
                 case {"counts": counts}:
-                    wait_for_counts(label, counts, cluster)
+                    wait_for_counts(label, counts, cluster, program)
                 case _:
                     run_calls(label, step, cluster, program, has_background_probes)
             raise_first(label, cluster.mismatches)
@@ -63,12 +64,18 @@ def read_status(program: Program) -> dict[str, Any]:
     return status | {"cluster": cluster_name(status["cluster"])}
 
 
-def warm_up(label: str, goal: dict[str, Any], limit_s: float, cluster: MockCluster, program: Program) -> None:
+def check_status(label: str, expected: dict[str, Any], cluster: MockCluster, program: Program) -> None:
+    if difference := find_difference(expected, read_status(program), Script({}, cluster)):
+        raise Mismatch(f"{label}: the status's {difference}")
+
+
+def warm_up(label: str, step: dict[str, Any], cluster: MockCluster, program: Program) -> None:
     """Reads one key after another until the client's background work has reached the goal."""
+    goal, limit_s = step["warm_up"], step.get("within_ms", BACKGROUND_S * 1000) / 1000
     deadline = 0.0
     unreached = set(goal.get("reaches", []))
     for number in itertools.count():
-        script = cluster.script = WarmUpScript(cluster)
+        script = cluster.script = WarmUpScript(cluster, step.get("members_reply", False))
         answer = program.call({"call": "get", "key": f"warm-up-{number}"})
         # A program's first call loads its gRPC library, which takes a JVM many seconds on a busy machine.
         deadline = deadline or time.monotonic() + limit_s
@@ -87,10 +94,14 @@ def warm_up(label: str, goal: dict[str, Any], limit_s: float, cluster: MockClust
         time.sleep(POLL_INTERVAL_S)
 
 
-def wait_for_counts(label: str, counts: dict[str, Any], cluster: MockCluster) -> None:
-    """Waits for the expected numbers of background events, without making a call."""
+def wait_for_counts(label: str, counts: dict[str, Any], cluster: MockCluster, program: Program) -> None:
+    """Waits for the expected numbers of background events, without causing a request."""
     script = cluster.script = Script({}, cluster)
-    while difference := find_difference(counts, cluster.ring.counts(), script):
+
+    def observe() -> dict[str, Any]:
+        return cluster.ring.counts() | {"status": read_status(program) if "status" in counts else {}}
+
+    while difference := find_difference(counts, observe(), script):
         if script.elapsed_ms() > BACKGROUND_S * 1000:
             raise Mismatch(f"{label}: {difference}")
         time.sleep(POLL_INTERVAL_S)

@@ -68,6 +68,11 @@ export class Binding {
     return isSilent && remainingMs <= LAST_ATTEMPT_TIMEOUTS * attemptMs;
   }
 
+  /** False after an idle period if an endpoint has led to another cluster. */
+  get canWatchAtMembers(): boolean {
+    return !this.#hasExpired || (!this.#isInDoubt && !this.#isUndecided);
+  }
+
   /** Starts the background work that is due. */
   onAttempt(ring: Ring | undefined, authorization: string | undefined, attemptMs: number): void {
     this.#running?.idleTimer.refresh();

@@ -7,6 +7,7 @@ import { Failure } from "./failure.js";
 import type { FlushScheduler } from "./flush-scheduler.js";
 import { type GetRingResponse, KeyValue } from "./kv_pb.js";
 import { Location } from "./location.js";
+import { Node } from "./nodes.js";
 import { type Candidate, type Ring, uuidOf } from "./ring.js";
 import { ServeStream } from "./stream.js";
 
@@ -23,6 +24,8 @@ export class Member implements Candidate {
   zone = "";
   isReady = false;
   stream: ServeStream | undefined;
+  /** A second connection to the address of the stream, opened on first use. Undefined unless the member is ready. */
+  fallbackNode: Node | undefined;
   /** Undefined while the member's address is unknown. */
   readonly #endpoint: Endpoint | undefined;
   readonly #location: Location;
@@ -68,6 +71,7 @@ export class Member implements Candidate {
     const onEnd = () => this.#onFailure(stream, ip);
     const stream: ServeStream = new ServeStream(this.#endpoint, ip, tls, metadata, this.scheduler, onEnd);
     this.stream = stream;
+    const node = new Node(this.#endpoint, ip || this.#endpoint.host, true);
     const handshake = stream.send({
       method: KeyValue.method.getRing,
       message: { knownEpoch: epoch },
@@ -80,7 +84,7 @@ export class Member implements Candidate {
       onResult: (result) => {
         const reply = result instanceof Failure ? undefined : (result as GetRingResponse);
         if (reply?.memberId !== this.id || uuidOf(reply.clusterId) !== cluster) this.#onFailure(stream, ip);
-        else if (this.stream === stream) [this.isReady, this.#failedHandshakes] = [true, 0];
+        else if (this.stream === stream) [this.isReady, this.#failedHandshakes, this.fallbackNode] = [true, 0, node];
       },
     });
     // No call waits for the handshake.
@@ -90,7 +94,8 @@ export class Member implements Candidate {
   /** Gives up the stream. Its requests still complete, and the next request can open another stream. */
   disconnect(): void {
     const { stream, isReady } = this;
-    this.stream = undefined;
+    this.fallbackNode?.channel?.close();
+    this.stream = this.fallbackNode = undefined;
     this.isReady = false;
     if (isReady) stream?.halfClose();
     else stream?.destroy();

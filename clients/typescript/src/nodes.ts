@@ -32,6 +32,8 @@ export class Node {
   constructor(
     readonly endpoint: Endpoint,
     readonly address: string,
+    /** Whether the node is a member that replaces the endpoints. See `Router.fallbackNodes`. */
+    readonly isMember = false,
   ) {}
 
   toString(): string {
@@ -61,13 +63,17 @@ export class Nodes {
     this.#tls = credentials?.context();
   }
 
-  /** Returns the next node, preferring those that are not ejected and have the fewest attempts, if any is known. */
-  choose(attempts: Map<Node, number>): Node | undefined {
+  /**
+   * Returns the next node, preferring those that are not ejected and have the fewest attempts, if any is known. The
+   * `fallbacks` compete with the endpoints.
+   */
+  choose(attempts: Map<Node, number>, fallbacks: readonly Node[] = []): Node | undefined {
     const now = clock.now();
     this.refreshIfDue();
-    const start = this.#cursor++ % this.#nodes.length;
+    const nodes = [...this.#nodes, ...fallbacks];
+    const start = this.#cursor++ % nodes.length;
     const ejectedMs = (node: Node) => Math.max(0, node.ejectedUntil - now);
-    const [node] = [...this.#nodes.slice(start), ...this.#nodes.slice(0, start)].sort(
+    const [node] = [...nodes.slice(start), ...nodes.slice(0, start)].sort(
       (a, b) =>
         Math.sign(ejectedMs(a)) - Math.sign(ejectedMs(b)) ||
         (attempts.get(a) ?? 0) - (attempts.get(b) ?? 0) ||

@@ -124,7 +124,7 @@ export class Operation {
     this.outcome = worst(this.outcome ?? outcome, this.isBatch && outcome === "partial" ? "unknown" : outcome);
   }
 
-  /** Runs attempts at the endpoints until one succeeds. Throws after a permanent failure or the timeout. */
+  /** Runs attempts, first at the endpoints, until one succeeds. Throws after a permanent failure or the timeout. */
   retry<T>(attempt: Attempt<T>): Promise<T> {
     return this.#retry(attempt, undefined);
   }
@@ -176,6 +176,7 @@ export class Operation {
   async #retry<T>(attempt: Attempt<T>, exchange: Exchange<T> | undefined): Promise<T> {
     const { nodes, limiter } = this.settings.shared;
     this.#attempts = 0;
+    this.#attemptsByNode.clear();
     for (;;) {
       this.#throwIfEnded();
       nodes.refreshIfDue();
@@ -215,12 +216,17 @@ export class Operation {
     const call = { headers: this.headers(), timeoutMs, signal: this.signal };
     this.hasProgress = false;
     router.onAttempt(call.headers.authorization, this.#fullMs);
-    if (exchange && !this.#hasRetriedDenial && router.binding.canUseMembers(this.#remainingMs, this.#fullMs)) {
+    const canUseMembers = !this.#hasRetriedDenial && router.binding.canUseMembers(this.#remainingMs, this.#fullMs);
+    if (exchange && canUseMembers) {
       const primaries = router.route(this.settings.bucket, this.key, call.headers.authorization, this.#fullMs);
       const member = exchange.select(primaries, nodes.all.length);
       if (member) return this.#attemptAtMember(exchange, member, call);
     }
-    const node = nodes.choose(this.#attemptsByNode);
+    const fallbacks =
+      !exchange && canUseMembers
+        ? router.fallbackNodes(this.#attemptsByNode, call.headers.authorization, this.#fullMs)
+        : [];
+    const node = nodes.choose(this.#attemptsByNode, fallbacks);
     return node && this.#attemptAtEndpoint(attempt, node, call);
   }
 

@@ -1,5 +1,6 @@
 // Keeps the ring current, and opens streams to the primaries of the keys in use. See clients/conformance/routing.md.
 
+import { randomBytes } from "node:crypto";
 import { Binding, IDLE_MS, warn } from "./binding.js";
 import { clearTimeout, clock, setTimeout } from "./clock.js";
 import type { RoutingConfig } from "./config.js";
@@ -32,6 +33,10 @@ export class Router {
   #isSuspect = false;
   /** Whether a request has ever found a ready member. */
   #hasReachedMember = false;
+  /** Whether the last request for the ring failed at an endpoint. */
+  #hasRingEndpointFailed = false;
+  /** The position in the ring of the preferred fallback node. It spreads the clients over the members. */
+  readonly #fallbackOffset = Math.floor(Math.random() * 65536);
   #refresh: { readonly abort: AbortController; readonly idleTimer: NodeJS.Timeout } | undefined;
   readonly #warnings = new Set<string>();
 
@@ -63,16 +68,7 @@ export class Router {
   /** Returns the key's primaries, or none without a ring. Starts a refresh of the ring and missing streams. */
   route(bucket: string, key: Uint8Array, authorization: string | undefined, timeoutMs: number): readonly Member[] {
     if (!this.config.routing) return [];
-    const { tls } = this.nodes;
-    if (tls !== this.#identity.tls || authorization !== this.#identity.authorization) {
-      this.#identity = { tls, authorization };
-      for (const member of this.#members) member.disconnect();
-    }
-    if (this.#refresh) this.#refresh.idleTimer.refresh();
-    else if (clock.now() - this.#requestedAt >= (this.#isSuspect ? REFRESH_IF_SUSPECT_MS : REFRESH_MS)) {
-      const node = this.nodes.chooseForRing();
-      if (node) void this.#requestRing(node, timeoutMs);
-    }
+    this.#runDueRefreshes(authorization, timeoutMs);
     if (!this.#ring) return [];
     const primaries = this.#primariesOf(bucket, key);
     for (const member of primaries) {
@@ -81,6 +77,23 @@ export class Router {
       else if (member.isFailing && this.#hasReachedMember) this.#isSuspect = true;
     }
     return primaries;
+  }
+
+  /**
+   * Returns the ready members that compete with the endpoints for a request that is not a single-key request. There are
+   * none while an endpoint is neither tried nor ejected. Starts a refresh of the ring if one is due, and opens streams
+   * if no ready member is left.
+   */
+  fallbackNodes(attempts: Map<Node, number>, authorization: string | undefined, timeoutMs: number): Node[] {
+    if (!this.config.routing) return [];
+    this.#runDueRefreshes(authorization, timeoutMs);
+    const isUsable = (node: Node) => !attempts.has(node) && node.ejectedUntil <= clock.now();
+    if (this.nodes.all.some(isUsable)) return [];
+    const members = this.#memberNodes();
+    const usable = members.find(isUsable);
+    if (usable) return [usable];
+    this.route("", randomBytes(8), authorization, timeoutMs);
+    return members;
   }
 
   /** Records the ring epoch of a response. */
@@ -101,6 +114,28 @@ export class Router {
     this.#adopt(undefined);
   }
 
+  /** Disconnects the members if the credentials have changed, and starts a refresh of the ring if one is due. */
+  #runDueRefreshes(authorization: string | undefined, timeoutMs: number): void {
+    const { tls } = this.nodes;
+    if (tls !== this.#identity.tls || authorization !== this.#identity.authorization) {
+      this.#identity = { tls, authorization };
+      for (const member of this.#members) member.disconnect();
+    }
+    if (this.#refresh) this.#refresh.idleTimer.refresh();
+    else if (clock.now() - this.#requestedAt >= (this.#isSuspect ? REFRESH_IF_SUSPECT_MS : REFRESH_MS)) {
+      const members = this.#hasRingEndpointFailed ? this.#memberNodes() : [];
+      const node = members[Math.floor(Math.random() * members.length)] ?? this.nodes.chooseForRing();
+      if (node) void this.#requestRing(node, timeoutMs);
+    }
+  }
+
+  /** Returns the nodes of the ready members, in the order of the ring from the preferred fallback node. */
+  #memberNodes(): Node[] {
+    const first = this.#fallbackOffset % this.#members.length;
+    const members = [...this.#members.slice(first), ...this.#members.slice(0, first)];
+    return members.flatMap(({ fallbackNode }) => fallbackNode ?? []);
+  }
+
   #primariesOf(bucket: string, key: Uint8Array): readonly Member[] {
     return (this.#ring && this.#primaries[partitionOf(bucket, key, this.#primaries.length)]) ?? [];
   }
@@ -117,6 +152,7 @@ export class Router {
     const reply = await this.nodes.channel(node).unary(KeyValue.method.getRing, { withPrimaries: true }, call);
     clearTimeout(idleTimer);
     this.#refresh = undefined;
+    this.#hasRingEndpointFailed = reply instanceof Failure && !node.isMember;
     if (reply instanceof Failure && reply.isForeignCluster) this.binding.onForeignEndpoint(node);
     const ring = reply instanceof Failure ? undefined : ringOf(reply);
     const hasFailed = abort.signal.aborted || (reply instanceof Failure && reply.isRetryable);

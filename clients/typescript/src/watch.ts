@@ -45,13 +45,19 @@ class Follower {
     const operation = this.#operation(this.target.value);
     if (closing.signal.aborted) throw new Invalid("the client is closed", operation.details());
     for (let attempts = 0; !this.signal.aborted; ) {
-      const node = nodes.choose(this.#attemptsByNode);
+      const headers = operation.headers();
+      const { attemptTimeoutMs } = this.settings;
+      router.onAttempt(headers.authorization, attemptTimeoutMs);
+      const fallbacks = router.binding.canWatchAtMembers
+        ? router.fallbackNodes(this.#attemptsByNode, headers.authorization, attemptTimeoutMs)
+        : [];
+      const node = nodes.choose(this.#attemptsByNode, fallbacks);
       if (!node) {
         await wait(NO_ADDRESS_MS, this.signal, nodes.nextLookup);
         continue;
       }
       attempts++;
-      const failure = yield* this.#follow(node, operation.headers());
+      const failure = yield* this.#follow(node, headers);
       if (this.signal.aborted) return;
       this.#attemptsByNode.set(node, (this.#attemptsByNode.get(node) ?? 0) + 1);
       if (failure.isForeignCluster) router.binding.onForeignEndpoint(node);
@@ -64,8 +70,11 @@ class Follower {
         this.#tooLargePauseMs = Math.min(this.#tooLargePauseMs * 2, TOO_LARGE_PAUSE_MAX_MS);
         continue;
       }
-      if (failure.isDenial && !this.#hasRetriedDenial && nodes.recoverFromDenial()) this.#hasRetriedDenial = true;
-      else if (!failure.isRetryable) throw new failure.errorClass(failure.message, details);
+      if (failure.isDenial && !this.#hasRetriedDenial && nodes.recoverFromDenial()) {
+        this.#hasRetriedDenial = true;
+        // The endpoints have the new credentials first.
+        this.#attemptsByNode.clear();
+      } else if (!failure.isRetryable) throw new failure.errorClass(failure.message, details);
       await wait(Math.random() * this.#pauseMs, this.signal);
       this.#pauseMs = Math.min(this.#pauseMs * 2, PAUSE_MAX_MS);
     }
@@ -79,7 +88,6 @@ class Follower {
     const unsubscribe = onAbort(this.signal, () => stream.abort());
     const { binding } = shared.router;
     const { moves } = binding;
-    shared.router.onAttempt(headers.authorization, this.settings.attemptTimeoutMs);
     const call = binding.withCluster({ headers, timeoutMs: Infinity, signal: stream.signal });
     const events = shared.nodes.channel(node).stream(KeyValue.method.watch, request, call);
     const missingKeys = new Set(this.#digests.keys());
@@ -93,6 +101,7 @@ class Follower {
         const { event } = next;
         if (event.case === "alive") {
           this.alive = { followed: event.value.followed, replicas: event.value.replicas };
+          if (node.isMember) this.#checkCluster();
         } else if (event.case === "changed") {
           const key = nameOut(event.value.key);
           missingKeys.delete(key);
@@ -110,6 +119,18 @@ class Follower {
       this.alive = { ...this.alive, followed: 0 };
       unsubscribe();
       stream.abort();
+    }
+  }
+
+  /** Starts a check if one is due. A switch of the endpoints does not end a stream from a member. */
+  #checkCluster(): void {
+    const { shared, attemptTimeoutMs } = this.settings;
+    shared.nodes.refreshIfDue();
+    try {
+      const token = shared.nodes.credentials?.token();
+      shared.router.onAttempt(token ? `Bearer ${token}` : undefined, attemptTimeoutMs);
+    } catch {
+      // An unreadable token does not affect the open stream. The next heartbeat reads the token again.
     }
   }
 

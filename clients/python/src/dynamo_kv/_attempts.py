@@ -108,6 +108,7 @@ class Operation:
     def start_request(self) -> None:
         """Resets the record of attempts. Errors report their number for the last request only."""
         self._attempts = 0
+        self._attempts_by_node = {}
         self._tried: set[object] = set()
         self._needs_endpoint = False
 
@@ -182,7 +183,8 @@ class Operation:
                     if attempt := (yield from self._send_to_primary(routed, stream, now)):
                         return attempt
                     continue
-            node = self._shared.nodes().choose(self._attempts_by_node)
+            fallbacks = [] if method.request_field else self._fallback_nodes(router, now)
+            node = self._shared.nodes().choose(self._attempts_by_node, fallbacks)
             if node is None:
                 yield AwaitResolution(remaining)
                 # Slow DNS ends the wait on time, but a blocked event loop does not.
@@ -209,6 +211,11 @@ class Operation:
                 self._on_success(router if is_routed else None, result)
             self._record_attempt(method, request, now, result)
             return node, now, result
+
+    def _fallback_nodes(self, router: Router, now: float) -> list[Node]:
+        if self._has_retried_denial or not router.binding.can_use_members(now, self._deadline, self._attempt_timeout):
+            return []
+        return router.fallback_nodes(self._shared.nodes(), self._attempts_by_node, now)
 
     def _routed(self, router: Router, method: Method[Q, R], request: Q) -> RoutedRequest:
         nodes = self._shared.nodes()

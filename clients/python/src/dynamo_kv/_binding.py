@@ -84,6 +84,10 @@ class Binding:
         is_silent = not self.is_in_doubt and not self._is_undecided and now - self._started_at >= attempt_timeout / 2
         return is_silent and deadline - now <= LAST_ATTEMPT_TIMEOUTS * attempt_timeout
 
+    def can_watch_at_members(self) -> bool:
+        """Returns false after an idle period if an endpoint has led to another cluster."""
+        return not self._has_expired or not (self.is_in_doubt or self._is_undecided)
+
     def on_attempt(self, nodes: Nodes, ring: Ring | None, now: float, move: Callable[[str], None]) -> None:
         """Starts the background work that is due. ``move`` must drop the ring and set ``cluster``."""
         if not self._is_due(ring, now) or not nodes.addresses():

@@ -9,7 +9,7 @@ import random
 import socket
 import threading
 import weakref
-from collections.abc import Callable, Container, Iterable
+from collections.abc import Callable, Container, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any
 
@@ -82,6 +82,8 @@ class Node:
     """The channel and health of one node."""
 
     address: Address
+    is_member: bool = False
+    """The node is a member that replaces the endpoints. See ``Router.fallback_nodes``."""
     channel: Any = None
     stubs: dict[str, Any] = field(default_factory=dict)
     leases: weakref.WeakSet[ChannelLease] = field(default_factory=weakref.WeakSet)
@@ -122,6 +124,8 @@ class Nodes:
     def _reset(self) -> None:
         self._lock = threading.Lock()
         self._nodes: dict[Address, Node] = {}
+        self._members: dict[object, Node] = {}
+        """The nodes of ready members, by stream."""
         self._retired: list[tuple[float, Any]] = []
         self._leases: weakref.WeakSet[ChannelLease] = weakref.WeakSet()
         self._round_robin = itertools.count(random.randrange(1 << 16))
@@ -167,6 +171,8 @@ class Nodes:
             for address, node in self._nodes.items():
                 if address not in known or secrets != self.secrets:
                     self._retire(node, now)
+            if secrets != self.secrets:
+                self._retain_members((), now)
             self._nodes, self.secrets, self.stale_until = known, secrets, 0.0
             self.has_resolved = True
             leased = {lease.channel for lease in self._leases}
@@ -185,6 +191,7 @@ class Nodes:
         with self._lock:
             if secrets != self.secrets or now >= self._denied_at + RESOLVE_S:
                 self.secrets, self._denied_at = secrets, now
+                self._retain_members((), now)
                 for node in self._nodes.values():
                     self._retire(node, now)
         return True
@@ -203,9 +210,14 @@ class Nodes:
         node.channel, node.stubs, node.responded_at = None, {}, None
         node.leases.clear()
 
+    def _retain_members(self, streams: Container[object], now: float) -> None:
+        for stream in [stream for stream in self._members if stream not in streams]:
+            self._retire(self._members.pop(stream), now)
+
     def take_channels(self) -> list[Any]:
         """Removes and returns all channels. If the client is used again, it opens new ones."""
         with self._lock:
+            self._retain_members((), monotonic())
             channels = [node.channel for node in self._nodes.values() if node.channel is not None]
             channels += [channel for _, channel in self._retired]
             self._nodes, self._retired, self._resolve_at = {}, [], 0.0
@@ -213,13 +225,25 @@ class Nodes:
 
     # --- Node selection
 
-    def choose(self, tried: dict[Node, int]) -> Node | None:
-        """Returns the next node in round-robin order, preferring healthy nodes and then the fewest attempts."""
+    def endpoint_nodes(self) -> list[Node]:
+        """Returns the nodes that the endpoints resolve to."""
+        return list(self._nodes.values())
+
+    def member_nodes(self, addresses: Mapping[object, Address]) -> list[Node]:
+        """Returns a node for the address of each ready stream, and retires the nodes of all other streams."""
+        with self._lock:
+            self._retain_members(addresses, monotonic())
+            return [self._members.setdefault(key, Node(peer, is_member=True)) for key, peer in addresses.items()]
+
+    def choose(self, tried: dict[Node, int], fallbacks: Sequence[Node] = ()) -> Node | None:
+        """Returns the next node in round-robin order, preferring healthy nodes and then the fewest attempts.
+
+        The ``fallbacks`` compete with the endpoints.
+        """
         now = monotonic()
         with self._lock:
-            if not self._nodes:
+            if not (nodes := [*self._nodes.values(), *fallbacks]):
                 return None
-            nodes = list(self._nodes.values())
             first = next(self._round_robin) % len(nodes)
             order = nodes[first:] + nodes[:first]
             node = min(order, key=lambda node: (node.skip_until > now, tried.get(node, 0), max(node.skip_until, now)))

@@ -9,9 +9,10 @@ import contextlib
 import logging
 import math
 import os
+import random
 import threading
 import weakref
-from collections.abc import Container, Sequence
+from collections.abc import Container, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any
 
@@ -83,6 +84,10 @@ class Router:
         """The location of each member of the ring, by member id and address."""
         self._has_reached_member = False
         """A request has found a ready member at some time."""
+        self._has_ring_endpoint_failed = False
+        """The last request for the ring failed at an endpoint."""
+        self._fallback_offset = random.randrange(1 << 16)
+        """The position in the ring of the preferred fallback node. It spreads the clients over the members."""
         self._all_streams: weakref.WeakSet[Stream] = weakref.WeakSet()
 
     def hedge_delay(self, method: Method[Any, Any]) -> HedgeDelay:
@@ -138,6 +143,35 @@ class Router:
                 self._has_reached_member = True
                 streams.append(stream)
         return streams
+
+    def fallback_nodes(self, nodes: Nodes, attempts: Mapping[Node, int], now: float) -> list[Node]:
+        """Returns the ready members that compete with the endpoints for a request that is not a single-key request.
+
+        There are none while an endpoint is neither tried nor marked as failed. In the background, refreshes the ring if
+        that is due, and opens streams if no ready member is left.
+        """
+
+        def is_usable(node: Node) -> bool:
+            return not attempts.get(node) and node.skip_until <= now
+
+        if not self.settings.is_enabled or not nodes.has_resolved:
+            return []
+        self.refresh(nodes, now)
+        if any(map(is_usable, nodes.endpoint_nodes())):
+            return []
+        members = nodes.member_nodes(self._ready_addresses())
+        if usable := next(filter(is_usable, members), None):
+            return [usable]
+        self.ready_primaries("", random.randbytes(8), now, prefers_zone=False)
+        return members
+
+    def _ready_addresses(self) -> dict[object, Address]:
+        """Returns the address of each ready stream, in the order of the ring from the preferred fallback node."""
+        if (ring := self._ring) is None:
+            return {}
+        first = self._fallback_offset % len(ring.members)
+        streams = (self._streams.get(member.id) for member in ring.members[first:] + ring.members[:first])
+        return {stream: stream.peer for stream in streams if stream and stream.peer and stream.is_ready()}
 
     def _open(self, member: Member, ring: Ring, previous: Stream | None) -> None:
         with self._lock:
@@ -241,7 +275,9 @@ class Router:
             if identity is None or not self._is_ring_due(now):
                 return
             self._requested_at, self._is_suspect, self._is_requesting = now, False, True
-        if not process.start_thread(lambda: self._request_ring(address, identity), "dynamo-kv-ring"):
+        members = list(self._ready_addresses().values()) if self._has_ring_endpoint_failed else []
+        source = random.choice(members or [address])
+        if not process.start_thread(lambda: self._request_ring(source, identity, bool(members)), "dynamo-kv-ring"):
             self._is_requesting = False
 
     def _is_ring_due(self, now: float) -> bool:
@@ -258,7 +294,7 @@ class Router:
     def _mark_suspect(self) -> None:
         self._is_suspect = True
 
-    def _request_ring(self, address: Address, identity: Identity) -> None:
+    def _request_ring(self, address: Address, identity: Identity, is_member: bool) -> None:
         try:
             with process.in_background(os.getpid(), self._cancel_ring_call) as may_run:
                 if may_run:
@@ -270,6 +306,8 @@ class Router:
                         )
                         if not self._is_closed:
                             self._on_ring_call(self._ring_call)
+                            has_failed = self._ring_call.code() != grpc.StatusCode.OK
+                            self._has_ring_endpoint_failed = has_failed and not is_member
         finally:
             self._ring_call, self._is_requesting = None, False
 

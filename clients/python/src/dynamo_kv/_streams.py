@@ -24,7 +24,7 @@ from ._clock import GrpcTimeout, monotonic
 from ._config import Secrets
 from ._failures import Failure
 from ._location import Location
-from ._nodes import REPLY_BYTES_MAX, connect, resolve_member
+from ._nodes import REPLY_BYTES_MAX, Address, connect, resolve_member
 from ._process import process
 from ._ring import Member, Ring
 from ._steps import SERVE, Headers, Method
@@ -99,6 +99,8 @@ class Stream:
         """The member's number of consecutive failed handshakes."""
         self.reopen_at = math.inf
         """When the member may get another stream. Infinite while this stream is opening or ready."""
+        self.peer: Address | None = None
+        """The resolved address of the connection."""
         self._ring, self._on_loss = ring, on_loss
         self._location, self._ip = location, location.next_ip()
         self._metadata: Headers = (("dynamo-cluster", str(uuid.UUID(bytes=ring.cluster_id))), *identity.authorization)
@@ -286,7 +288,7 @@ class Stream:
             if not (addresses := resolve_member(self.address, self._ip)):
                 return
             # Consecutive handshakes try the addresses of a name in turn.
-            address = addresses[self.failed_handshakes % len(addresses)]
+            address = self.peer = addresses[self.failed_handshakes % len(addresses)]
             with process.in_background(pid, self._close_when_idle) as may_run:
                 if may_run and not self._has_ended:
                     with connect(address, self.identity.secrets, reply_bytes_max=RESPONSES_BYTES_MAX) as self._channel:

@@ -112,6 +112,9 @@ class WatchState:
             yield from self._back_off(event, connection.node)
         elif event.HasField("alive"):
             nodes.mark_healthy(connection.node)
+            if connection.node.is_member:
+                # A switch of the endpoints does not end this stream, so only a check can detect it.
+                router.on_attempt(nodes, monotonic())
             self.followed, self.replicas = event.alive.followed, event.alive.replicas
         elif event.HasField("changed"):
             connection.unconfirmed.discard(event.changed.key)
@@ -120,15 +123,17 @@ class WatchState:
             self._on_ready(connection.unconfirmed)
 
     def _connect(self, nodes: Nodes) -> Steps[None]:
-        node = nodes.choose(self._attempts_by_node)
+        router, now, fallbacks = self._ops.shared.routing.router(), monotonic(), []
+        router.on_attempt(nodes, now)
+        if router.binding.can_watch_at_members():
+            fallbacks = router.fallback_nodes(nodes, self._attempts_by_node, now)
+        node = nodes.choose(self._attempts_by_node, fallbacks)
         if node is None:
             yield AwaitResolution(RESOLVE_S)
             if nodes.choose({}) is None:
                 yield from self._back_off(Failure("UNAVAILABLE", nodes.last_error))
             return
         self._attempts_by_node[node] += 1
-        router = self._ops.shared.routing.router()
-        router.on_attempt(nodes, monotonic())
         moves = router.binding.moves
         try:
             headers = self._ops.shared.routing.headers(nodes)
@@ -185,6 +190,8 @@ class WatchState:
         self._failures, self._last_failure = self._failures + 1, failure.message
         if failure.code in DENIED and not self._has_retried_denial and self._ops.shared.nodes().recover_from_denial():
             self._has_retried_denial = True
+            # The endpoints have the new credentials first.
+            self._attempts_by_node.clear()
             return
         if failure.reason == "WATCH_TOO_LARGE" and self.ready:
             # The watch has fitted before, so other clients' watches may be the cause.

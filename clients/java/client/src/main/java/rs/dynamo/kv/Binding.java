@@ -76,6 +76,11 @@ final class Binding {
         return isSilent && remainingNanos - attemptNanos <= attemptNanos / 2;
     }
 
+    /** Returns false after an idle period if an endpoint has led to another cluster. */
+    boolean canWatchAtMembers() {
+        return !hasExpired || !isInDoubt && !isUndecided;
+    }
+
     /** Sets the client's first cluster. Returns true if the client uses the cluster {@code reported}. */
     boolean bind(String reported) {
         return id.updateAndGet(known -> known.isEmpty() ? reported : known).equals(reported);

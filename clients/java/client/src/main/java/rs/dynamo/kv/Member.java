@@ -12,6 +12,7 @@ import java.net.UnknownHostException;
 import java.util.concurrent.CompletableFuture;
 import java.util.concurrent.CompletionException;
 import java.util.concurrent.atomic.AtomicBoolean;
+import java.util.function.Supplier;
 import rs.dynamo.kv.Cluster.Identity;
 import rs.dynamo.kv.Endpoints.HostPort;
 import rs.dynamo.kv.internal.Kv;
@@ -47,6 +48,10 @@ final class Member implements Route.Candidate, MemberStream.Owner {
     private long handshakeTimeoutNanos;
     private volatile int failedHandshakes;
     private boolean isClosed;
+    /** Connects to the address of the latest stream. */
+    private volatile Supplier<Node> nodeFactory;
+    /** See {@link #fallbackNode()}. Guarded by this object's lock. */
+    private Node fallbackNode;
 
     Member(Router router, RingMap ring, Kv.RingMember member) {
         this.router = router;
@@ -86,6 +91,17 @@ final class Member implements Route.Candidate, MemberStream.Owner {
     public boolean isOverdue() {
         MemberStream stream = ready;
         return stream != null && stream.isOverdue();
+    }
+
+    /** Returns a second connection to the stream's address, or null if the member is not ready. Thread-safe. */
+    synchronized Node fallbackNode() {
+        if (!isReady()) {
+            return null;
+        }
+        if (fallbackNode == null) {
+            fallbackNode = nodeFactory.get();
+        }
+        return fallbackNode;
     }
 
     /** Returns true after a failed handshake, until one succeeds. Thread-safe. */
@@ -137,7 +153,9 @@ final class Member implements Route.Candidate, MemberStream.Owner {
             Identity latest = router.reloadIdentity();
             var headers = withClusterId(router.cluster.headers(Trace.NONE, latest.token()));
             var hostPort = Endpoints.parse(address);
-            var builder = Node.channelBuilder(hostPort, resolve(hostPort, failures), latest.tls());
+            var peer = resolve(hostPort, failures);
+            nodeFactory = () -> new Node(hostPort, peer, latest.tls());
+            var builder = Node.channelBuilder(hostPort, peer, latest.tls());
             var channel = EventLoops.bind(builder, router.loop).build();
             router.loop.execute(() -> start(channel, headers, latest, timeoutNanos));
         } catch (UnknownHostException | RuntimeException | LinkageError unusable) {
@@ -276,10 +294,14 @@ final class Member implements Route.Candidate, MemberStream.Owner {
         isInUse.set(false);
     }
 
-    private MemberStream detach() {
+    private synchronized MemberStream detach() {
         MemberStream stream = current;
         current = null;
         ready = null;
+        if (fallbackNode != null) {
+            fallbackNode.close();
+            fallbackNode = null;
+        }
         return stream;
     }
 }

@@ -13,7 +13,7 @@ import java.util.concurrent.atomic.AtomicInteger;
 import rs.dynamo.kv.Credentials.Tls;
 import rs.dynamo.kv.Endpoints.HostPort;
 
-/** The channel to one endpoint, and the node's health as seen by this client. Times use {@link System#nanoTime}. */
+/** The channel to one node, and the node's health as seen by this client. Times use {@link System#nanoTime}. */
 final class Node {
     /** The time for which an unresponsive node is avoided. It doubles from the minimum to the maximum. */
     private static final long EJECTION_MIN = SECONDS.toNanos(1);
@@ -114,7 +114,11 @@ final class Node {
                     case IDLE, CONNECTING -> 1;
                     case TRANSIENT_FAILURE, SHUTDOWN -> 3;
                 };
-        return connection + (ejectionNanos > 0 && ejectedUntil - now > 0 ? 4 : 0);
+        return connection + (isEjected(now) ? 4 : 0);
+    }
+
+    synchronized boolean isEjected(long now) {
+        return ejectionNanos > 0 && ejectedUntil - now > 0;
     }
 
     /** Lets a single request probe an ejected node. Other requests avoid the node until the probe's result. */

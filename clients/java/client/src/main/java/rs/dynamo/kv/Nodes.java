@@ -171,11 +171,14 @@ final class Nodes {
     /**
      * Returns the best node for an attempt, or null if no node is known. Nodes that this request has already tried,
      * that are disconnected or that are ejected come last. Ties go to the node with the fewest requests in flight, then
-     * round-robin.
+     * round-robin. The {@code fallbacks} compete with the endpoints.
      */
-    Node choose(Map<Node, Integer> attemptsByNode) {
+    Node choose(Map<Node, Integer> attemptsByNode, List<Node> fallbacks) {
         long now = System.nanoTime();
-        Node best = best(attemptsByNode, roundRobin.incrementAndGet(), now);
+        List<Node> nodes = fallbacks.isEmpty()
+                ? all
+                : Stream.concat(all.stream(), fallbacks.stream()).toList();
+        Node best = best(nodes, attemptsByNode, roundRobin.incrementAndGet(), now);
         if (best != null) {
             best.onChosen(now);
             attemptsByNode.merge(best, 1, Integer::sum);
@@ -185,11 +188,10 @@ final class Nodes {
 
     /** Like {@link #choose}, for a request whose result does not affect the node's health. */
     Node chooseForBackground() {
-        return best(Map.of(), ThreadLocalRandom.current().nextInt(), System.nanoTime());
+        return best(all, Map.of(), ThreadLocalRandom.current().nextInt(), System.nanoTime());
     }
 
-    private Node best(Map<Node, Integer> attemptsByNode, long first, long now) {
-        List<Node> nodes = all;
+    private static Node best(List<Node> nodes, Map<Node, Integer> attemptsByNode, long first, long now) {
         Node best = null;
         long bestRank = Long.MAX_VALUE;
         for (int i = 0; i < nodes.size(); i++) {

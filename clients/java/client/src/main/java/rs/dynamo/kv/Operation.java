@@ -114,6 +114,7 @@ final class Operation {
     /** Starts counting the attempts of a new request. */
     void resetAttempts() {
         attempts = 0;
+        attemptsByNode.clear();
         route = new Route();
     }
 
@@ -265,15 +266,19 @@ final class Operation {
         cluster.binding.onAttempt(attemptTimeoutNanos);
         Q message = request.apply(Duration.ofNanos(timing.timeoutNanos()));
         SingleKey<R> single = SingleKey.of(method, message);
-        boolean canRoute = single != null && cluster.binding.canUseMembers(remainingNanos(), attemptTimeoutNanos);
+        boolean canUseMembers = cluster.binding.canUseMembers(remainingNanos(), attemptTimeoutNanos);
+        boolean canRoute = single != null && canUseMembers;
         List<Member> primaries =
                 canRoute ? cluster.router.route(bucket.name(), single, attemptTimeoutNanos) : List.of();
         var identity = cluster.router.identity();
         Member member = route.next(primaries, cluster.nodes.all().size());
         MemberStream stream = member == null ? null : member.stream();
         if (stream == null) {
+            List<Node> fallbacks = single == null && canUseMembers && !hasRetriedDenial
+                    ? cluster.router.fallbackNodes(attemptsByNode, attemptTimeoutNanos)
+                    : List.of();
             return sendToEndpoint(
-                    new Calls.Request<>(method, message, headers(), timing.timeoutNanos(), scope), timing);
+                    new Calls.Request<>(method, message, headers(), timing.timeoutNanos(), scope), timing, fallbacks);
         }
         CompletableFuture<HedgedAttempt.Result<R>> sent;
         if (single.isLarge()) {
@@ -347,9 +352,10 @@ final class Operation {
         return pair.decisive().result();
     }
 
-    /** Sends one request to an endpoint, and updates the endpoint's health from the result. */
-    private <Q, R> CompletableFuture<AttemptResult<R>> sendToEndpoint(Calls.Request<Q, R> request, Timing timing) {
-        Node target = cluster.nodes.choose(attemptsByNode);
+    /** Sends one request to an endpoint or a fallback node, and updates the node's health from the result. */
+    private <Q, R> CompletableFuture<AttemptResult<R>> sendToEndpoint(
+            Calls.Request<Q, R> request, Timing timing, List<Node> fallbacks) {
+        Node target = cluster.nodes.choose(attemptsByNode, fallbacks);
         if (target == null) {
             return completedFuture(AttemptResult.failed(cluster.nodes.noNodeFailure()));
         }

@@ -7,8 +7,11 @@ import io.grpc.Context;
 import io.grpc.netty.shaded.io.netty.channel.EventLoop;
 import java.util.ArrayList;
 import java.util.List;
+import java.util.Map;
 import java.util.concurrent.CompletableFuture;
+import java.util.concurrent.ThreadLocalRandom;
 import java.util.concurrent.atomic.AtomicBoolean;
+import java.util.function.Predicate;
 import rs.dynamo.kv.Cluster.Identity;
 import rs.dynamo.kv.internal.Kv;
 
@@ -49,6 +52,10 @@ final class Router {
     private volatile boolean isClosed;
     /** Whether a request has ever found a ready member. */
     private volatile boolean hasReachedMember;
+    /** Whether the last request for the ring failed at an endpoint. */
+    private volatile boolean hasRingEndpointFailed;
+    /** The position in the ring of the preferred fallback node. It spreads the clients over the members. */
+    private final int fallbackOffset = ThreadLocalRandom.current().nextInt(1 << 16);
 
     Router(Cluster cluster, RoutingOptions options) {
         this.cluster = cluster;
@@ -65,10 +72,57 @@ final class Router {
             return List.of();
         }
         long now = System.nanoTime();
-        if (now - fetchedAt >= (isSuspect ? REFRESH_INTERVAL_WHILE_SUSPECT : REFRESH_INTERVAL)) {
-            startFetch(timeoutNanos);
-        }
+        fetchIfDue(now, timeoutNanos);
         var primaries = primaries(bucket, request.key(), request.needsFirstPrimary() ? "" : options.zone());
+        openStreams(primaries, timeoutNanos);
+        if (!primaries.isEmpty()) {
+            checkCredentialsIfDue(now);
+        }
+        return primaries;
+    }
+
+    /**
+     * Returns the ready members that compete with the endpoints for a request that is not a single-key request. There
+     * are none while an endpoint is neither tried nor ejected. In the background, refreshes the ring if that is due, and
+     * opens streams if no ready member is left.
+     */
+    List<Node> fallbackNodes(Map<Node, Integer> attemptsByNode, long timeoutNanos) {
+        if (!options.isRouting() || isClosed) {
+            return List.of();
+        }
+        long now = System.nanoTime();
+        fetchIfDue(now, timeoutNanos);
+        Predicate<Node> isUsable = node -> !attemptsByNode.containsKey(node) && !node.isEjected(now);
+        if (cluster.nodes.all().stream().anyMatch(isUsable)) {
+            return List.of();
+        }
+        checkCredentialsIfDue(now);
+        List<Node> nodes = memberNodes(fallbackOffset, isUsable);
+        if (nodes.stream().noneMatch(isUsable)) {
+            var key = ByteString.copyFromUtf8(
+                    Long.toString(ThreadLocalRandom.current().nextLong()));
+            openStreams(primaries("", key, ""), timeoutNanos);
+        }
+        return nodes;
+    }
+
+    /** Returns the nodes of the ready members from an offset in the ring, up to the first that is accepted. */
+    private List<Node> memberNodes(int offset, Predicate<Node> isLast) {
+        var members = members();
+        var nodes = new ArrayList<Node>();
+        for (int i = 0; i < members.size(); i++) {
+            Node node = members.get((offset + i) % members.size()).fallbackNode();
+            if (node != null) {
+                nodes.add(node);
+                if (isLast.test(node)) {
+                    break;
+                }
+            }
+        }
+        return nodes;
+    }
+
+    private void openStreams(List<Member> primaries, long timeoutNanos) {
         for (Member primary : primaries) {
             primary.openIfDue(timeoutNanos);
             if (!hasReachedMember && primary.isReady()) {
@@ -77,10 +131,12 @@ final class Router {
                 markSuspect();
             }
         }
-        if (cluster.hasCredentials() && !primaries.isEmpty() && now - credentialsCheckedAt >= CREDENTIALS_INTERVAL) {
+    }
+
+    private void checkCredentialsIfDue(long now) {
+        if (cluster.hasCredentials() && now - credentialsCheckedAt >= CREDENTIALS_INTERVAL) {
             checkCredentials();
         }
-        return primaries;
     }
 
     /** Returns the key's primaries, starting with those in {@code zone}. Has no side effects. */
@@ -156,8 +212,9 @@ final class Router {
         }
     }
 
-    private void startFetch(long timeoutNanos) {
-        if (isFetching.compareAndSet(false, true)) {
+    private void fetchIfDue(long now, long timeoutNanos) {
+        boolean isDue = now - fetchedAt >= (isSuspect ? REFRESH_INTERVAL_WHILE_SUSPECT : REFRESH_INTERVAL);
+        if (isDue && isFetching.compareAndSet(false, true)) {
             fetchedAt = System.nanoTime();
             isSuspect = false;
             Threads.POOL.execute(() -> fetch(timeoutNanos));
@@ -166,13 +223,20 @@ final class Router {
 
     private void fetch(long timeoutNanos) {
         try {
-            Node endpoint = cluster.nodes.chooseForBackground();
-            if (endpoint != null) {
+            List<Node> members = hasRingEndpointFailed
+                    ? memberNodes(ThreadLocalRandom.current().nextInt(1 << 16), node -> true)
+                    : List.of();
+            Node source = members.isEmpty() ? cluster.nodes.chooseForBackground() : members.get(0);
+            if (source != null) {
                 var headers = cluster.headers(Trace.NONE);
                 var request = new Calls.Request<>(Methods.GET_RING, RING_REQUEST, headers, timeoutNanos, Context.ROOT);
-                endpoint.exchange(request)
+                source.exchange(request)
                         .whenCompleteAsync(
-                                (result, error) -> cluster.binding.onResult(endpoint, result.failure()), Threads.POOL)
+                                (result, error) -> {
+                                    hasRingEndpointFailed = result.failure() != null && members.isEmpty();
+                                    cluster.binding.onResult(source, result.failure());
+                                },
+                                Threads.POOL)
                         .thenAcceptAsync(this::onFetched, loop);
                 return;
             }

@@ -42,7 +42,7 @@ final class Watcher {
     private boolean hasBeenReady;
     private boolean hasRetriedDenial;
 
-    /** The attempts in the current round over all nodes. */
+    /** The attempts since the last Ready, including the stream that sent it. */
     private final Map<Node, Integer> attemptsByNode = new HashMap<>();
 
     /** How often the client had moved to another cluster when the stream was opened. */
@@ -109,27 +109,23 @@ final class Watcher {
 
     private void connect() {
         after(nodes.refreshIfDue(bucket.timeout().toNanos()), refreshed -> {
-            binding.onAttempt(bucket.attemptTimeout().toNanos());
+            long timeoutNanos = bucket.attemptTimeout().toNanos();
+            binding.onAttempt(timeoutNanos);
             moves = binding.moves();
             Metadata headers = bucket.cluster().headers(Trace.NONE);
-            Node node = nodes.choose(attemptsByNode);
+            List<Node> fallbacks = binding.canWatchAtMembers()
+                    ? bucket.cluster().router.fallbackNodes(attemptsByNode, timeoutNanos)
+                    : List.of();
+            Node node = nodes.choose(attemptsByNode, fallbacks);
             if (node == null) {
                 reconnectOrThrow(nodes.noNodeFailure());
                 return;
             }
             attempts++;
-            if (attemptsByNode.keySet().containsAll(nodes.all())) {
-                nextRound(node);
-            }
-            stream = new Stream(node);
+            stream = new Stream(node, fallbacks.contains(node));
             stream.start(headers);
             pull();
         });
-    }
-
-    private void nextRound(Node last) {
-        attemptsByNode.clear();
-        attemptsByNode.put(last, 1);
     }
 
     /** Requests the next event. The idle timeout runs only during a request, so a slow consumer cannot trigger it. */
@@ -157,6 +153,11 @@ final class Watcher {
                         case ALIVE -> {
                             watch.replicas = event.getAlive().getReplicas();
                             watch.followed = event.getAlive().getFollowed();
+                            if (stream.isAtMember) {
+                                // A switch of the endpoints does not end this stream, so only a check can detect it.
+                                nodes.refreshIfDue(0);
+                                binding.onAttempt(bucket.attemptTimeout().toNanos());
+                            }
                         }
                         default -> {
                             // Ignores events added by later releases.
@@ -219,7 +220,8 @@ final class Watcher {
         hasRetriedDenial = false;
         stream.snapshotKeys = null;
         stream.node.markHealthy();
-        nextRound(stream.node);
+        attemptsByNode.clear();
+        attemptsByNode.put(stream.node, 1);
         attempts = 1;
         tooLargePause = TOO_LARGE_PAUSE_MIN;
         backoff = Backoff.betweenAttempts();
@@ -236,6 +238,8 @@ final class Watcher {
         long pause = backoff.nextNanos();
         if (failure.isDenial() && !hasRetriedDenial && nodes.recoverFromDenial()) {
             hasRetriedDenial = true;
+            // The endpoints have the new credentials first.
+            attemptsByNode.clear();
         } else if (!failure.isRetryable()) {
             var id = Details.NONE.id();
             var error = failure.exception(new Details(
@@ -258,6 +262,7 @@ final class Watcher {
     /** The watch's stream from one node. */
     private final class Stream extends ClientCall.Listener<Kv.WatchEvent> {
         final Node node;
+        final boolean isAtMember;
         final Context.CancellableContext scope = Context.ROOT.withCancellation();
         /** The keys received in the initial snapshot; null after Ready. */
         Set<String> snapshotKeys = new HashSet<>();
@@ -267,8 +272,9 @@ final class Watcher {
         private volatile CompletableFuture<Kv.WatchEvent> next = completedFuture(null);
         private volatile Failure end;
 
-        Stream(Node node) {
+        Stream(Node node, boolean isAtMember) {
             this.node = node;
+            this.isAtMember = isAtMember;
             call = Calls.create(node.channel(), Methods.WATCH, CallOptions.DEFAULT, scope);
         }
 
