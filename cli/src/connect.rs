@@ -377,7 +377,7 @@ impl Admin {
     }
 
     /// Probes the node with a cheap RPC. Fails only if the node does not respond.
-    async fn probe(self) -> Result<Self, Failure> {
+    pub(crate) async fn probe(self) -> Result<Self, Failure> {
         let send = |mut stub: AdminClient<_>, request| async move { stub.tasks(request).await };
         let result = self.call("cannot reach a node", TasksRequest {}, send).await;
         match result {

@@ -284,12 +284,19 @@ impl BucketPolicy {
 
     /// Returns this policy as the replacement of `current` at `wall_ms`, which records the removal of a TTL.
     #[must_use]
-    pub fn replacing(mut self, current: &Self, wall_ms: u64) -> Self {
-        let removed_s = wall_ms.saturating_add(TTL_REMOVAL_DELAY_MS).div_ceil(1000);
-        self.ttl_removed_ms = match (self.ttl_ms, current.ttl_ms) {
-            (Some(_), _) => 0,
-            (None, Some(_)) => removed_s.min(TTL_REMOVED_S_MAX) * 1000,
-            (None, None) => current.ttl_removed_ms,
+    pub fn replacing(self, current: &Self, wall_ms: u64) -> Self {
+        self.with_ttl_removed_at(match current.ttl_ms {
+            Some(_) => wall_ms.saturating_add(TTL_REMOVAL_DELAY_MS),
+            None => current.ttl_removed_ms,
+        })
+    }
+
+    /// Sets [`Self::ttl_removed_ms`] to `time_ms`, rounded up, unless the policy has a TTL.
+    #[must_use]
+    pub fn with_ttl_removed_at(mut self, time_ms: u64) -> Self {
+        self.ttl_removed_ms = match self.ttl_ms {
+            Some(_) => 0,
+            None => time_ms.div_ceil(1000).min(TTL_REMOVED_S_MAX) * 1000,
         };
         self
     }

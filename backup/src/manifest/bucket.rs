@@ -21,6 +21,9 @@ pub struct Bucket {
     pub write_quorum: u32,
     /// Time to live in milliseconds, or 0 for no expiry.
     pub ttl_ms: u64,
+    /// The time at which the TTL was removed, in Unix milliseconds, or 0.
+    #[serde(default, skip_serializing_if = "is_zero")]
+    pub ttl_removed_ms: u64,
     /// Read repair mode, such as `READ_REPAIR_ASYNC`.
     pub read_repair: String,
     /// Request rate limit, or 0 for none.
@@ -42,6 +45,7 @@ impl Bucket {
             read_quorum: policy.read_quorum,
             write_quorum: policy.write_quorum,
             ttl_ms: policy.ttl_ms,
+            ttl_removed_ms: policy.ttl_removed_ms,
             read_repair: policy.read_repair().as_str_name().to_owned(),
             requests_per_second: limits.map_or(0, |limits| limits.requests_per_second),
             storage_bytes: limits.map_or(0, |limits| limits.storage_bytes),
@@ -59,6 +63,7 @@ impl Bucket {
             read_quorum: self.read_quorum,
             write_quorum: self.write_quorum,
             ttl_ms: self.ttl_ms,
+            ttl_removed_ms: self.ttl_removed_ms,
             read_repair: bucket::ReadRepair::from_str_name(&self.read_repair)
                 .unwrap_or_default()
                 .into(),

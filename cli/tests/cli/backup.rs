@@ -27,6 +27,8 @@ mod choice;
 
 mod encryption;
 
+mod failures;
+
 mod progress;
 
 const KEYS: u32 = 2000;

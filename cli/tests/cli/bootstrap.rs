@@ -6,7 +6,10 @@ use dynamo_test_support::until_ok;
 use serde_json::json;
 use tempfile::TempDir;
 
-use crate::runner::{RunOutput, run_admin};
+use crate::{
+    rings::ring_with,
+    runner::{RunOutput, run_admin},
+};
 
 const CLUSTER_ID: &str = "00112233-4455-6677-8899-aabbccddeeff";
 const BOOTSTRAP: &str = "bootstrap --member-id n1 --member n1,zone=a --partitions 8";
@@ -137,6 +140,33 @@ async fn bootstrap_and_join_are_rejected_if_a_member_or_seed_has_another_cluster
     seeded.run(&join(CLUSTER_ID)).await.success();
     let plan = n2.retry("change plan --add n1").await;
     assert!(plan.contains("zones change from [a] to [(none), a]"), "{plan}");
+}
+
+#[tokio::test]
+async fn join_rejects_the_id_of_a_running_member() {
+    let ([n1, n2, _n3], node) = tokio::join!(ring_with_spare(), ManualNode::start());
+    let seed = n1.addresses.peer;
+    let join = |id: &str| format!("join --cluster-id {CLUSTER_ID} --member-id {id} --zone b --seed {seed}");
+    for (id, address) in [("n1", seed), ("n2", n2.addresses.peer)] {
+        let (output, error) = (node.run(&join(id)).await, format!("already running at {address}"));
+        assert!(output.code == 1 && output.stderr.contains(&error), "{output}");
+    }
+    drop(n2);
+    node.retry(&join("n2")).await;
+}
+
+#[tokio::test]
+async fn bootstrap_without_tls_is_rejected_if_a_member_requires_tls() {
+    let secured = ring_with(1, 1, 1, 8, |settings| settings.tls = true);
+    let (secured, node) = tokio::join!(secured, ManualNode::start());
+    let peer = secured.nodes()[0].addresses().peer;
+    let output = node
+        .run(&format!("{BOOTSTRAP} --factor 2 --member n2,zone=b,peer={peer}"))
+        .await;
+    assert!(
+        output.code == 1 && output.stderr.contains("--security-dir"),
+        "{output}"
+    );
 }
 
 #[tokio::test]

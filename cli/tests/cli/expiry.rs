@@ -1,5 +1,6 @@
 //! Renewing and keeping the expiry of a value.
 
+use dynamo_local::LocalRing;
 use serde_json::Value;
 
 use crate::rings::{ctl, ring};
@@ -61,4 +62,45 @@ async fn counter_keeps_its_initial_ttl() {
         .await
         .success();
     assert!(other.text().contains("keeps its TTL (never)"), "{other}");
+}
+
+#[tokio::test]
+async fn restores_do_not_undo_the_removal_of_a_ttl() {
+    let (old, new) = tokio::join!(ring(1, 1, 1, 8), ring(1, 1, 1, 8));
+    let destination = tempfile::tempdir().unwrap();
+    let path = destination.path().display();
+    let run = async |ring: &LocalRing, line: &str| {
+        let output = ctl(ring, &line.split(' ').collect::<Vec<_>>()).await;
+        output.success()
+    };
+    let expires = async |ring: &LocalRing, bucket: &str, key: &str| {
+        let record = run(ring, &format!("-b {bucket} export --prefix {key}")).await;
+        record.json()["expires_at_ms"].is_u64()
+    };
+    for line in [
+        "bucket set views --conflict counter --ttl 1h",
+        "-b views update counter before",
+        &format!("backup create {path}"),
+        "bucket set views --ttl never",
+        "-b views update counter after --ttl 1h",
+        &format!("backup create {path}"),
+    ] {
+        run(&old, line).await;
+    }
+
+    run(&new, &format!("backup restore {path}/2")).await;
+    for (key, expected) in [("before", false), ("after", true)] {
+        run(&new, &format!("-b views update counter {key}")).await;
+        assert_eq!(expires(&new, "views", key).await, expected, "{key}");
+    }
+
+    // The removal is recorded only in the backup.
+    run(&old, &format!("backup restore {path}/2 --only views --into copy")).await;
+    assert!(!expires(&old, "copy", "before").await);
+    assert!(expires(&old, "copy", "after").await);
+
+    // The removal is recorded only in the cluster.
+    run(&old, "-b views delete before").await;
+    run(&old, &format!("backup restore {path}/1 --only views")).await;
+    assert!(!expires(&old, "views", "before").await);
 }

@@ -76,6 +76,7 @@ mod status;
 pub(crate) use connect::{Dialer, Socket};
 pub(crate) use errors::CallError;
 pub(crate) use handshake::are_formats_compatible;
+pub(crate) use identify::ClusterProbe;
 pub(crate) use locations::LocationCache;
 pub(crate) use replicas::{KnownRecord, ReplicaWriteOptions};
 

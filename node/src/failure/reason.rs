@@ -54,7 +54,7 @@ pub(crate) enum Reason {
     /// FAILED_PRECONDITION: the node that sent a request is not a member of the ring.
     NotAMember,
     /// FAILED_PRECONDITION: two nodes use the same member ID, and the request involves the node that runs on
-    /// a copy of the other node's data.
+    /// a copy of the other node's data, or that tries to join.
     DuplicateMemberId,
     /// FAILED_PRECONDITION: the two nodes have no protocol version in common.
     UnsupportedProtocol,

@@ -75,6 +75,7 @@ pub(crate) fn policy_to_proto(policy: &BucketPolicy) -> Bucket {
         read_quorum: policy.r.unwrap_or(0),
         write_quorum: policy.w.unwrap_or(0),
         ttl_ms: policy.ttl_ms.unwrap_or(0),
+        ttl_removed_ms: policy.ttl_removed_ms,
         read_repair: read_repair.into(),
         version: policy.version,
     }

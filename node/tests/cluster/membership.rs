@@ -388,7 +388,7 @@ async fn handshake_negotiates_the_protocol_version() {
         protocol_version_max: max,
         state_format_version: 1,
         release: "9.9.9".into(),
-        location: None,
+        ..peer::HandshakeRequest::default()
     };
     let reply = peer.handshake(hello(1, 5)).await.unwrap().into_inner();
     assert_eq!((reply.protocol_version, reply.state_format_version), (1, 1));

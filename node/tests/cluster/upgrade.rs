@@ -30,7 +30,7 @@ async fn call_as_old_release(cluster: &Cluster, index: usize) -> [Result<(), Str
         protocol_version_max: 1,
         state_format_version: 1,
         release: "0.1.0".into(),
-        location: None,
+        ..HandshakeRequest::default()
     };
     let gossip = GossipRequest {
         header,

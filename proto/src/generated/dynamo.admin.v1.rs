@@ -1289,6 +1289,10 @@ pub struct Bucket {
     /// Set by the server. Increases with every change.
     #[prost(uint64, tag = "8")]
     pub version: u64,
+    /// Set by the server. The time at which the bucket's TTL was removed, in Unix milliseconds, or 0. An update
+    /// removes the expiry of a value that was written before that time.
+    #[prost(uint64, tag = "9")]
+    pub ttl_removed_ms: u64,
 }
 /// Nested message and enum types in `Bucket`.
 pub mod bucket {
@@ -4890,6 +4894,9 @@ pub struct HoldersResponse {
     /// The hash of the ring that `partitions` describes.
     #[prost(fixed64, tag = "6")]
     pub ring_hash: u64,
+    /// The members that were declared dead, but may still return with acknowledged writes.
+    #[prost(string, repeated, tag = "7")]
+    pub awaited_dead: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct Holder {

@@ -59,6 +59,9 @@ pub struct HandshakeRequest {
     /// The sender's location. Absent until the sender knows it.
     #[prost(message, optional, tag = "6")]
     pub location: ::core::option::Option<Location>,
+    /// The member ID with which the sender is about to join, if any.
+    #[prost(string, tag = "7")]
+    pub joining_member_id: ::prost::alloc::string::String,
 }
 /// The IP address of a member that advertises a host name. Peers use it while DNS is stale or down.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -97,6 +100,9 @@ pub struct HandshakeResponse {
     /// The locations that the responder knows, including its own.
     #[prost(message, repeated, tag = "8")]
     pub locations: ::prost::alloc::vec::Vec<Location>,
+    /// The peer address of a reachable member with the request's `joining_member_id`, if there is one.
+    #[prost(string, tag = "9")]
+    pub existing_member_address: ::prost::alloc::string::String,
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct GossipRequest {

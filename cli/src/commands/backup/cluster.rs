@@ -1,7 +1,7 @@
 //! Connections to all members of a cluster, each at its own admin address, for backup and restore.
 
 use std::{
-    collections::HashMap,
+    collections::{BTreeSet, HashMap},
     path::Path,
     sync::{Arc, Mutex, PoisonError},
     time::{Duration, Instant, SystemTime},
@@ -22,7 +22,6 @@ use tonic::{Code, Response, Status, Streaming};
 use super::diff::Span;
 use crate::{
     cli::Global,
-    commands::status::request_status,
     connect::{Admin, AuthChannel, Bearer},
     failure::Failure,
 };
@@ -42,6 +41,7 @@ pub(super) type Stub = BackupClient<AuthChannel>;
 pub(super) struct Cluster<'a> {
     global: &'a Global,
     layout: Mutex<Arc<HoldersResponse>>,
+    dead_members: Mutex<BTreeSet<String>>,
     links: Mutex<HashMap<String, Link>>,
     pub(super) has_tls: bool,
 }
@@ -62,22 +62,39 @@ impl<'a> Cluster<'a> {
     /// Fetches the members and partition layout from the first reachable node.
     pub(super) async fn discover(global: &'a Global) -> Result<Self, Failure> {
         let admin = Admin::connect_any(global).await?;
+        let layout = request_layout(global, &admin).await?;
         Ok(Self {
             global,
             has_tls: admin.has_tls,
-            layout: Mutex::new(Arc::new(request_layout(global, &admin).await?)),
+            dead_members: Mutex::new(layout.awaited_dead.iter().cloned().collect()),
+            layout: Mutex::new(Arc::new(layout)),
             links: Mutex::default(),
         })
     }
 
-    /// Returns the members that were declared dead, but may still return with acknowledged writes.
-    pub(super) async fn awaited_dead_members(&self) -> Result<Vec<String>, Failure> {
-        let status = request_status(Admin::connect_any(self.global).await?, true).await?;
-        Ok(status
-            .awaited_dead
-            .into_iter()
-            .map(|dead| dead.member_id)
-            .collect())
+    /// Connects to a node that responds: at one of the given admin addresses, or else any member.
+    pub(super) async fn any_admin(&self) -> Result<Admin, Failure> {
+        let given = async { Admin::connect_any(self.global).await?.probe().await };
+        let failure = match given.await {
+            Ok(admin) => return Ok(admin),
+            Err(failure) => failure,
+        };
+        for holder in &self.layout().holders {
+            // `link` rejects a node of another cluster.
+            if self.link(holder).await.is_ok()
+                && let Ok(admin) = Admin::connect_to(&holder.admin_address, self.global).await
+                && let Ok(admin) = admin.probe().await
+            {
+                return Ok(admin);
+            }
+        }
+        Err(failure)
+    }
+
+    /// Returns the dead members that any layout so far has omitted, although they may have acknowledged writes.
+    pub(super) fn dead_members(&self) -> BTreeSet<String> {
+        let dead_members = self.dead_members.lock();
+        dead_members.unwrap_or_else(PoisonError::into_inner).clone()
     }
 
     /// Fails if no member is reachable at its advertised admin address. This happens behind a port-forward,
@@ -136,7 +153,9 @@ impl<'a> Cluster<'a> {
 
     /// Refreshes the layout, because members may have joined, left, or changed their addresses.
     pub(super) async fn refresh_layout(&self) -> Result<(), Failure> {
-        let layout = Arc::new(layout(self.global).await?);
+        let layout = Arc::new(request_layout(self.global, &Box::pin(self.any_admin()).await?).await?);
+        let dead_members = layout.awaited_dead.iter().cloned();
+        (self.dead_members.lock().unwrap_or_else(PoisonError::into_inner)).extend(dead_members);
         *self.layout.lock().unwrap_or_else(PoisonError::into_inner) = layout;
         Ok(())
     }
@@ -224,7 +243,8 @@ impl Members for Cluster<'_> {
     type Credentials = Bearer;
 
     async fn fetch_layout(&self) -> Option<HoldersResponse> {
-        layout(self.global).await.ok()
+        let admin = Box::pin(self.any_admin()).await.ok()?;
+        request_layout(self.global, &admin).await.ok()
     }
 
     async fn call<T, F>(&self, holder: &Holder, send: impl FnOnce(Stub) -> F) -> Result<T, CallError>
@@ -250,10 +270,6 @@ impl Members for Cluster<'_> {
         }
         Err(error)
     }
-}
-
-async fn layout(global: &Global) -> Result<HoldersResponse, Failure> {
-    request_layout(global, &Admin::connect_any(global).await?).await
 }
 
 async fn request_layout(global: &Global, admin: &Admin) -> Result<HoldersResponse, Failure> {
@@ -297,6 +313,7 @@ mod tests {
             global: &cli.global,
             has_tls: false,
             layout: Mutex::new(Arc::new(layout)),
+            dead_members: Mutex::default(),
             links: Mutex::default(),
         };
         cluster.set_link(

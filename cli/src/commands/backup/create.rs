@@ -148,7 +148,7 @@ pub(super) async fn create(
     }
     output.note(&format!(
         "error: backup {} is incomplete, so it can be restored only by its number; repeat the command when the \
-         members are back",
+         members are back, or after `dynamoctl forget` for dead members whose disks are destroyed",
         backup.number
     ));
     Ok(ExitCode::FAILURE)
@@ -337,7 +337,6 @@ impl BackupJob<'_> {
                 .map_or_else(String::new, |(name, _)| name.to_string()),
         );
         self.cluster.record_topology(backup);
-        let dead_members = self.cluster.awaited_dead_members().await?;
         // A resumed backup has the policies of its first attempt, unless they are encrypted.
         let policies = self.list_policies(&backup.buckets).await?;
         self.set_policies(backup, policies.clone())?;
@@ -384,6 +383,7 @@ impl BackupJob<'_> {
             )),
         }
         self.ensure_files_exist(backup, lease).await?;
+        let dead_members = self.cluster.dead_members();
         for slice in backup.slices.values_mut() {
             let causes = dead_members
                 .iter()
@@ -393,7 +393,7 @@ impl BackupJob<'_> {
         // The slices can have records of buckets that were created or changed after the first listing.
         let policies = self.list_policies(&policies).await?;
         if !backup.missing_members().is_empty() {
-            let quorum = write_quorum::smallest(self.global, backup.factor, &policies);
+            let quorum = write_quorum::smallest(self.cluster, backup.factor, &policies);
             backup.write_quorum_min = Box::pin(quorum).await.unwrap_or_default();
         }
         self.set_policies(backup, policies)?;

@@ -13,7 +13,7 @@ use bytes::Bytes;
 use dynamo_backup::{Record, Slice, restore::Restorer};
 use dynamo_client::Error;
 use dynamo_core::{
-    bucket::{Conflict, NO_EXPIRY_MS},
+    bucket::{Conflict, NO_EXPIRY_MS, has_expiry_from_before},
     listing::Position,
     version::KeyState,
     visibility,
@@ -397,7 +397,8 @@ impl BucketRestorer<'_> {
     /// Returns the values that a get of this record would return now, or `None` if it is deleted or expired.
     fn visible_values(&self, position: &Position, record: Record) -> Result<Option<BackedUpKey>, Failure> {
         let state = KeyState::decode(record.state).map_err(|error| unreadable(&error))?;
-        let visible = visibility::visible_record(self.target.backup_conflict, &state, values::now_ms());
+        let now_ms = values::now_ms();
+        let visible = visibility::visible_record(self.target.backup_conflict, &state, now_ms);
         let Some(mut visible) = visible else {
             return Ok(None);
         };
@@ -409,10 +410,14 @@ impl BucketRestorer<'_> {
         }
         // Nodes of earlier releases return `NO_EXPIRY_MS` to clients, so send it only where it is needed.
         let no_expiry = self.target.may_have_ttl.then_some(NO_EXPIRY_MS);
+        // Like an update, the restore removes an expiry from a removed TTL. Later updates could not, because the
+        // restored value counts as written now.
+        let keeps_expiry = !has_expiry_from_before(&state, self.target.ttl_removed_ms, now_ms);
+        let expiry = |original: Option<u64>| original.filter(|_| keeps_expiry).or(no_expiry);
         let plain = visible.plain.iter().filter_map(|(_, sibling)| {
             Some(Content::Plain(Plain {
                 value: sibling.value()?.clone(),
-                expires_at_ms: sibling.expires_at_ms.or(no_expiry),
+                expires_at_ms: expiry(sibling.expires_at_ms),
                 sibling: true,
                 ..Plain::default()
             }))
@@ -425,7 +430,7 @@ impl BucketRestorer<'_> {
         let typed = visible.typed.filter(|_| contents.is_empty());
         contents.extend(typed.map(|view| Content::Typed {
             value: from_view(view),
-            expires_at_ms: visible.typed_expires_at_ms.or(no_expiry),
+            expires_at_ms: expiry(visible.typed_expires_at_ms),
         }));
         Ok(Some(BackedUpKey {
             desired: DesiredKey::exact(position.key(), contents),

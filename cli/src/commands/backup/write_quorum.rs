@@ -4,14 +4,12 @@
 use dynamo_backup::Bucket;
 use dynamo_proto::admin::{NodeReportRequest, diagnostics_client::DiagnosticsClient};
 
-use crate::{
-    cli::Global,
-    connect::{Admin, RECEIVE_BYTES_MAX},
-};
+use super::cluster::Cluster;
+use crate::connect::RECEIVE_BYTES_MAX;
 
 /// Returns the smallest write quorum (W) of any bucket, or `None` if the cluster's default is unknown.
-pub(super) async fn smallest(global: &Global, factor: u32, policies: &[Bucket]) -> Option<u32> {
-    let admin = Admin::connect_any(global).await.ok()?;
+pub(super) async fn smallest(cluster: &Cluster<'_>, factor: u32, policies: &[Bucket]) -> Option<u32> {
+    let admin = cluster.any_admin().await.ok()?;
     let mut stub = DiagnosticsClient::new(admin.channel.clone()).max_decoding_message_size(RECEIVE_BYTES_MAX);
     let send = |_, request| async move { stub.node_report(request).await };
     let report = admin.call("cannot read the settings", NodeReportRequest {}, send);

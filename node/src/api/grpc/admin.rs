@@ -173,7 +173,7 @@ impl Admin for AdminService {
         }
         tokio::try_join!(
             upgrade::check_new_peers(&self.api.cluster, Some(cluster_id), &request.seeds),
-            admin::cluster_id::check_join(&self.api.cluster, cluster_id, &request.seeds),
+            admin::cluster_id::check_join(&self.api.cluster, cluster_id, &me.id, &request.seeds),
         )?;
         let joined = self
             .api

@@ -23,7 +23,7 @@ use tonic::{Request, Response, Status};
 use crate::{
     api::{
         Api,
-        admin::{diagnostics, status},
+        admin::{cluster_id, diagnostics, status},
     },
     cluster::{
         peer_check::{self, RoutedBy},
@@ -137,6 +137,11 @@ impl Peer for PeerService {
         peers.learn_locations(location);
         Ok(Response::new(HandshakeResponse {
             locations: peers.locations.all(),
+            existing_member_address: cluster_id::reachable_address(
+                &self.api.cluster,
+                &request.joining_member_id,
+            )
+            .unwrap_or_default(),
             time_ms,
             cluster_time_ms,
             header: Some(local_header),

@@ -14,7 +14,7 @@ pub(super) fn handshake_request(header: Header) -> HandshakeRequest {
         protocol_version_max: PROTOCOL_VERSIONS.1,
         state_format_version: STATE_FORMAT_VERSION.into(),
         release: env!("CARGO_PKG_VERSION").to_owned(),
-        location: None,
+        ..HandshakeRequest::default()
     }
 }
 

@@ -14,6 +14,17 @@ use tonic::Status;
 use super::{Peers, handshake::handshake_request};
 use crate::failure::{self, Reason};
 
+/// The result of [`Peers::probe_cluster`].
+pub(crate) enum ClusterProbe {
+    Member {
+        /// The peer address of a reachable member that has the joining node's ID.
+        existing_address: Option<String>,
+    },
+    Foreign,
+    /// The node cannot be checked, for this cause.
+    TlsMismatch(String),
+}
+
 /// Returns a handshake without a sender ID, which cannot trigger a probe in return.
 fn probe_request(cluster_id: ClusterId) -> HandshakeRequest {
     // Nodes reject a caller that cannot read their formats. A probe reads only the response's header.
@@ -79,14 +90,28 @@ impl Peers {
         }
     }
 
-    /// Returns whether the node at `address` belongs to the cluster `cluster_id`, or `None` if it does not
-    /// respond or belongs to no cluster.
-    pub(crate) async fn probe_cluster(&self, address: &str, cluster_id: ClusterId) -> Option<bool> {
+    /// Checks whether the node at `address` belongs to the cluster `cluster_id`, and whether it knows a member with
+    /// the ID `joining`. Returns `None` if the node does not respond or belongs to no cluster.
+    pub(crate) async fn probe_cluster(
+        &self,
+        address: &str,
+        cluster_id: ClusterId,
+        joining: Option<&MemberId>,
+    ) -> Option<ClusterProbe> {
         let mut client = self.connect_within(address, self.call_timeout).ok()?;
-        let handshake = client.handshake(probe_request(cluster_id));
+        let handshake = client.handshake(HandshakeRequest {
+            joining_member_id: joining.map(MemberId::to_string).unwrap_or_default(),
+            ..probe_request(cluster_id)
+        });
         match tokio::time::timeout(self.call_timeout, handshake).await.ok()? {
-            Ok(_) => Some(true),
-            Err(status) => (failure::reason_of(&status) == Some(Reason::ForeignCluster)).then_some(false),
+            Ok(response) => Some(ClusterProbe::Member {
+                existing_address: Some(response.into_inner().existing_member_address)
+                    .filter(|address| !address.is_empty()),
+            }),
+            Err(status) if failure::reason_of(&status) == Some(Reason::ForeignCluster) => {
+                Some(ClusterProbe::Foreign)
+            }
+            Err(status) => tls_mismatch(&status).map(ClusterProbe::TlsMismatch),
         }
     }
 

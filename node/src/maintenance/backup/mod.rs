@@ -87,6 +87,9 @@ pub(crate) fn holders(replica: &LocalReplica) -> Result<HoldersResponse, Status>
         cluster_id: ring.cluster_id().0.to_vec().into(),
         ring_hash: ring.hash(),
         factor: ring.factor(),
+        awaited_dead: (replica.awaited_dead_members().iter())
+            .map(|(member, _)| member.to_string())
+            .collect(),
         holders: alive.iter().map(holder).collect(),
         partitions: (0..ring.partitions()).map(primaries).collect(),
     })

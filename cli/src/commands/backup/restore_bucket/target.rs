@@ -25,6 +25,8 @@ pub(super) struct Target {
     pub(super) backup_conflict: Conflict,
     pub(super) conflict: Conflict,
     pub(super) may_have_ttl: bool,
+    /// The latest time at which the target or the backed-up bucket lost its TTL. 0 if the target has a TTL.
+    pub(super) ttl_removed_ms: u64,
     /// The limits in the backup, under the target's name.
     limits: Option<BucketLimits>,
 }
@@ -50,6 +52,10 @@ impl Target {
             backup_conflict: conflict_rule(&backup_policy),
             conflict: conflict_rule(policy),
             may_have_ttl: policy.ttl_ms > 0,
+            ttl_removed_ms: match policy.ttl_ms {
+                0 => policy.ttl_removed_ms.max(backup_policy.ttl_removed_ms),
+                _ => 0,
+            },
             limits: request.limits,
         };
         let listing = async {
