@@ -1,6 +1,7 @@
 //! Tests of a forgotten security directory, and of a certificate for the wrong name.
 
 use dynamo_local::certificates::CertificateAuthority;
+use dynamo_test_support::within_deadline;
 
 use super::{Operator, node_identity, single_tls_node};
 use crate::harness::{Cluster, ClusterSpec};
@@ -24,7 +25,7 @@ async fn member_of_a_tls_cluster_does_not_start_without_its_security_directory()
 
 /// The previous release writes no marker file.
 #[tokio::test(flavor = "multi_thread")]
-async fn member_without_a_marker_does_not_start_in_plaintext_if_its_peers_require_tls() {
+async fn member_without_a_marker_does_not_run_in_plaintext_if_its_peers_require_tls() {
     let peers = CertificateAuthority::new("nodes").unwrap();
     let operator = Operator::new(&[&peers], &[]);
     operator.write_node_dir("require", &node_identity(&peers), &[&peers]);
@@ -46,11 +47,24 @@ async fn member_without_a_marker_does_not_start_in_plaintext_if_its_peers_requir
         },
         ..dynamo_node::Config::default()
     };
-    let error = dynamo_node::start(config).await.err().unwrap().to_string();
+    let error = dynamo_node::start(config.clone())
+        .await
+        .err()
+        .unwrap()
+        .to_string();
     assert!(
         error.starts_with("cannot start without --security-dir: the member at"),
         "{error}"
     );
+
+    // In an upgrade with a full stop, the first node starts before its peers.
+    cluster.keep_ports = true;
+    cluster.stop_node(1).await;
+    let mut node = dynamo_node::start(config).await.unwrap();
+    cluster.start_node(1).await;
+    let reason = within_deadline("the node stops", node.wait_for_exit_reason()).await;
+    assert!(format!("{reason:?}").contains("requires TLS"), "{reason:?}");
+    assert!(!cluster.dir(0).join("allows-plaintext").exists());
 }
 
 #[tokio::test(flavor = "multi_thread")]
