@@ -22,7 +22,7 @@ pub const LAYOUT: &str = "dynamo.rs/layout";
 pub const ZONE: &str = "dynamo.rs/zone";
 /// Label on pods and PVCs: the name of their StatefulSet.
 pub const STATEFUL_SET: &str = "dynamo.rs/stateful-set";
-/// Label on pods, which the Services select on while they exclude a dead member (`model::endpoints`).
+/// Label on pods, which the Services select on while they exclude a member (`model::endpoints`).
 pub const IN_SERVICE: &str = "dynamo.rs/in-service";
 /// On StatefulSets: the ring weight of each member.
 pub const WEIGHT: &str = "dynamo.rs/weight";

@@ -17,6 +17,7 @@ use super::{
         observed::{Observed, Preview},
         rings::Rings,
     },
+    names,
 };
 use crate::crd::{Rebalance, ZonePolicy, conditions::truncate};
 
@@ -77,6 +78,9 @@ struct ChangePlanner<'a> {
 
 impl ChangePlanner<'_> {
     fn change(&self) -> NextRing {
+        if let Some(waiting) = self.wait_for_dead_members() {
+            return waiting;
+        }
         let target = self.target();
         let base = self.base();
         let same_members = target.len() == base.len() && target.iter().all(|member| base.contains(member));
@@ -125,13 +129,13 @@ impl ChangePlanner<'_> {
             .or_else(|| self.wait_for_down_members(target))
     }
 
-    /// Returns the members of the target ring: all desired members except those being evacuated.
+    /// Returns the members of the target ring: all desired members except those that are evacuated or dead.
     ///
     /// An evacuation continues without its temporary member if Kubernetes has no place for the pod, and the other
     /// members keep all replicas and zones.
     fn target(&self) -> Vec<pb::TargetMember> {
         let factor = usize::try_from(self.cluster.spec.replication.factor).unwrap_or(0);
-        let stays = |member: &&MemberView| member.wanted && !member.is_evacuating();
+        let stays = |member: &&MemberView| member.wanted && !member.is_evacuating() && !self.is_dead(member);
         let all: Vec<&MemberView> = self.members.iter().filter(stays).collect();
         let (unplaced, placed): (Vec<&MemberView>, Vec<&MemberView>) =
             all.iter().partition(|member| self.is_unplaced_temporary(member));
@@ -148,6 +152,26 @@ impl ChangePlanner<'_> {
             replaces: String::new(),
         };
         target.into_iter().map(to_target).collect()
+    }
+
+    /// Returns true if the member was declared dead, unless its removal has ended and it has an empty store.
+    fn is_dead(&self, member: &MemberView) -> bool {
+        self.cluster.rings.is_dead(&member.id) && (member.listed || member.state != MemberState::Joining)
+    }
+
+    /// Returns `NextRing::Wait` while the spec includes a dead member, whose addition could not complete.
+    fn wait_for_dead_members(&self) -> Option<NextRing> {
+        let mut wanted = self.members.iter().filter(|member| member.wanted);
+        let dead = wanted.find(|member| self.is_dead(member) && !member.listed)?;
+        let message = format!(
+            "{} was declared dead, and rejoins after it has handed off its writes. If it cannot return, replace it: \
+             kubectl -n {} delete --wait=false pvc/{} pod/{}",
+            dead.label(),
+            self.cluster.namespace,
+            names::pvc(&dead.id),
+            dead.id
+        );
+        (self.cluster.rings.change.is_none()).then_some(NextRing::Wait("WaitingForPods", message))
     }
 
     fn is_unplaced_temporary(&self, member: &MemberView) -> bool {

@@ -109,7 +109,10 @@ pub(super) fn target(
         });
     }
     for Addition { id, zone, weight } in &differences.add {
-        if newest.has(id) {
+        // The change in progress may already contain this addition, as when the operator has proposed it.
+        if !newest.base.contains(id) {
+            remove_member(&mut members, id);
+        } else if newest.has(id) {
             return Err(format!(
                 "{id} is a member of the newest ring already; to change its weight, pass --weight {id}=WEIGHT"
             ));
@@ -365,6 +368,7 @@ mod tests {
     fn target_builds_on_the_transition_in_progress() {
         for (arguments, expected) in [
             ("--add n5", "n1 n2 n4 n5 +n3 8"),
+            ("--add n4 --dead n3", "n1 n2 n4 +n3 8"),
             ("--remove n4", "n1 n2 +n3 8"),
             ("--replace n3=n4 --dead n3", "n1 n2 n4*1<n3 +n3 8"),
             // A member that is added back is no longer dead.

@@ -169,7 +169,7 @@ pub(super) async fn remove_gates(
         .map_err(|source| patch_error("remove the scheduling gates of", pod, source))
 }
 
-/// Adds or removes the label by which the Services exclude dead members.
+/// Adds or removes the label by which the Services exclude dead and isolated members.
 pub(super) async fn update_labels(
     client: &Client,
     cluster: &ValidatedCluster,

@@ -53,7 +53,7 @@ pub struct ValidatedCluster {
     pub new_image: Option<String>,
     /// The serving ring and any proposed ring, combined from the members' reports.
     pub rings: Rings,
-    /// The dead members' pods that the Services must not select.
+    /// The pods that the Services must not select.
     pub exclusion: Exclusion,
     /// The state of the migration between plaintext and TLS, or `None` if the cluster does not use TLS.
     pub tls_migration: Option<TlsMigration>,

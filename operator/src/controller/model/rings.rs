@@ -166,6 +166,11 @@ impl Rings {
         self.awaited.contains(member)
     }
 
+    /// Returns true if the cluster [awaits](Self::awaits) the member, and no new node has taken its place in the ring.
+    pub fn is_dead(&self, member: &str) -> bool {
+        self.awaits(member) && self.newest().is_some_and(|members| !members.contains(member))
+    }
+
     /// Returns true if removing the member could lose data: a ring lists it, or no ring was reported.
     pub fn may_hold_data(&self, member: &str) -> bool {
         self.base.is_none() || self.lists(member)

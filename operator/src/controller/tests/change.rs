@@ -1,5 +1,6 @@
 //! Tests of ring changes: when a ring is proposed, delayed or blocked, and when pods can be removed.
 
+use dynamo_core::health::Condition;
 use dynamo_proto::{admin as pb, v1};
 use jiff::Timestamp;
 use kube::ResourceExt as _;
@@ -10,6 +11,7 @@ use super::{
     plan::check,
     status::{condition_summary, status_of},
 };
+use crate::admin::NodeState;
 use crate::controller::{
     model::objects::{ContainerStatus, ObjectVersion, PvcInfo, StatefulSetInfo, VolumeLoss},
     names,
@@ -214,6 +216,57 @@ fn services_exclude_a_ready_dead_member_once_all_other_pods_have_the_label() {
     world.report("demo-c-0", |report| report.awaited_dead.clear());
     assert!(!is_selected(&world));
     assert_eq!(changes(&world), json!({}));
+}
+
+#[test]
+fn services_exclude_an_isolated_member_only_if_the_others_are_a_majority() {
+    let mut world = World::serving(json!({"members": 3}));
+    let changes = |world: &World| {
+        json!(
+            world
+                .validated()
+                .unwrap()
+                .exclusion
+                .label_changes(&world.observed)
+        )
+    };
+    world.report("demo-c-0", |report| {
+        report.conditions = Condition::Isolated.into()
+    });
+    assert_eq!(changes(&world), json!({"demo-a-0": true, "demo-b-0": true}));
+    world.make_unreachable("demo-b-0");
+    assert_eq!(changes(&world), json!({}));
+}
+
+#[test]
+fn dead_member_of_the_spec_is_added_again_only_with_an_empty_store() {
+    let target = |world: &mut World| match world.preview_change() {
+        NextRing::Propose(target) => {
+            let ids: Vec<_> = target
+                .members
+                .into_iter()
+                .map(|member| member.member_id)
+                .collect();
+            ids.join(" ")
+        }
+        other => format!("{other:?}"),
+    };
+    // An administrator's proposal removes demo-a-1.
+    let mut world = World::serving(json!({"members": 4}));
+    world.spec(&json!({"members": 3}));
+    world.preview_change();
+    world.propose();
+    world.spec(&json!({"members": 4}));
+    world.report("demo-c-0", |report| report.awaited_dead = vec!["demo-a-1".into()]);
+    assert_eq!(target(&mut world), "demo-a-0 demo-b-0 demo-c-0");
+
+    world.finish();
+    assert_eq!(target(&mut world), "demo-a-0 demo-a-1 demo-b-0 demo-c-0");
+
+    // A member that is cut off does not learn of its removal.
+    world.report("demo-a-1", |report| report.state = NodeState::Valid);
+    let reason = target(&mut world);
+    assert!(reason.contains("pvc/data-demo-a-1 pod/demo-a-1"), "{reason}");
 }
 
 /// A missing response never counts as confirmation that a member has left.
