@@ -12,8 +12,9 @@ passed=0 failed=0
 background_names=() background_pids=()
 
 clean_up() {
+    # `kill` fails if there are no jobs, which would abort a script that uses `set -e`.
     # shellcheck disable=SC2046
-    kill $(jobs -p) 2>/dev/null
+    kill $(jobs -p) 2>/dev/null || true
     rm -rf "$scratch"
 }
 trap clean_up EXIT
