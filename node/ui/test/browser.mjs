@@ -3,6 +3,7 @@ import { spawn } from 'node:child_process';
 import { mkdtempSync, rmSync, writeFileSync } from 'node:fs';
 import { tmpdir } from 'node:os';
 import { join } from 'node:path';
+import { setTimeout as sleep } from 'node:timers/promises';
 
 const TIMEOUT_MS = 20_000;
 
@@ -14,9 +15,7 @@ export const until = async (condition, description, timeout = TIMEOUT_MS) => {
   const deadline = Date.now() + timeout;
   while (!(await condition())) {
     if (Date.now() > deadline) throw new Error(`timed out waiting for ${description}`);
-    await new Promise((resolve) => {
-      setTimeout(resolve, 20);
-    });
+    await sleep(20);
   }
 };
 
@@ -81,9 +80,9 @@ export class Browser {
     this.lastId += 1;
     const id = this.lastId;
     this.process.stdio[3].write(`${JSON.stringify({ id, method, params, sessionId: this.session })}\0`);
-    return new Promise((resolve, reject) => {
-      this.pendingCalls.set(id, { resolve, reject });
-    });
+    const call = Promise.withResolvers();
+    this.pendingCalls.set(id, call);
+    return call.promise;
   }
 
   /** @param {string} expression @returns {Promise<any>} its value in the page */

@@ -3,6 +3,7 @@
 import assert from 'node:assert/strict';
 import { mkdirSync, readFileSync, readdirSync } from 'node:fs';
 import { join } from 'node:path';
+import { setTimeout as sleep } from 'node:timers/promises';
 
 import { Traffic } from '../traffic.js';
 import { Browser, until } from './browser.mjs';
@@ -24,11 +25,6 @@ let server = await serve();
 const { port } = server;
 const browser = await Browser.start();
 
-/** @param {number} ms @returns {Promise<void>} */
-const sleep = (ms) =>
-  new Promise((resolve) => {
-    setTimeout(resolve, ms);
-  });
 /** @param {unknown} condition @param {string} message */
 const check = (condition, message) => {
   if (!condition) throw new Error(message);

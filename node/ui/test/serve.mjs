@@ -2,7 +2,6 @@
 // When run directly, prints the URLs and serves until it is stopped.
 import { readFileSync, readdirSync } from 'node:fs';
 import { createServer } from 'node:http';
-import { fileURLToPath } from 'node:url';
 
 const PAGE_DIR = new URL('../', import.meta.url);
 const CONTENT_TYPES = { html: 'text/html', css: 'text/css', js: 'text/javascript' };
@@ -77,7 +76,7 @@ export async function serve(port = 0) {
   return { port: server.address().port, requests, overrides, close };
 }
 
-if (process.argv[1] === fileURLToPath(import.meta.url)) {
+if (import.meta.main) {
   const { port } = await serve(Number(process.argv[2] ?? 0));
   for (const name of fixtures()) console.log(`http://127.0.0.1:${port}/${name}/`);
 }
