@@ -1,8 +1,6 @@
 #!/usr/bin/env python3
 """Runs the conformance vectors in this directory against a client. See README.md."""
 
-from __future__ import annotations
-
 import argparse
 import os
 import sys

@@ -1,7 +1,5 @@
 """The mock nodes of one vector."""
 
-from __future__ import annotations
-
 import errno
 import math
 import socket
@@ -215,7 +213,7 @@ class MockCluster:
         return self.script or abort(context, {"code": "INVALID_ARGUMENT", "message": "no call is in progress"})
 
 
-class _Handler(grpc.GenericRpcHandler):  # type: ignore[type-arg]
+class _Handler(grpc.GenericRpcHandler):
     def __init__(self, cluster: MockCluster, address: str) -> None:
         self._cluster, self._address = cluster, address
 

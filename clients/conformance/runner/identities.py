@@ -1,7 +1,5 @@
 """The cluster that each mock node belongs to."""
 
-from __future__ import annotations
-
 import threading
 import time
 import uuid

@@ -1,7 +1,5 @@
 """A mock member of the ring, and its long-lived `Serve` streams."""
 
-from __future__ import annotations
-
 import contextlib
 import math
 import queue

@@ -1,7 +1,5 @@
 """A simulated NAT gateway."""
 
-from __future__ import annotations
-
 import contextlib
 import socket
 import struct

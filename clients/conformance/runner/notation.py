@@ -1,7 +1,5 @@
 """The YAML tags of the vectors."""
 
-from __future__ import annotations
-
 import json
 import math
 from dataclasses import dataclass

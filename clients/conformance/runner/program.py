@@ -1,7 +1,5 @@
 """The test program of the client under test."""
 
-from __future__ import annotations
-
 import json
 import queue
 import subprocess
@@ -49,5 +47,5 @@ class Program:
         try:
             self._process.stdin.close()
             self._process.wait(5)
-        except (BrokenPipeError, subprocess.TimeoutExpired):
+        except BrokenPipeError, subprocess.TimeoutExpired:
             self._process.kill()

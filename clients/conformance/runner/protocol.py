@@ -1,7 +1,5 @@
 """The generated protocol code, and conversions between its messages and the notation of the vectors."""
 
-from __future__ import annotations
-
 import importlib.util
 import sys
 from collections.abc import Iterable

@@ -1,7 +1,5 @@
 """Sends the response that a vector prescribes."""
 
-from __future__ import annotations
-
 import math
 import threading
 import time

@@ -1,7 +1,5 @@
 """The ring that the mock endpoints return."""
 
-from __future__ import annotations
-
 import time
 from itertools import cycle, islice
 from typing import TYPE_CHECKING, Any

@@ -1,7 +1,5 @@
 """Compares the requests of a call with those that the vector expects."""
 
-from __future__ import annotations
-
 import json
 import math
 import re

@@ -1,7 +1,5 @@
 """Runs the steps of a vector."""
 
-from __future__ import annotations
-
 import itertools
 import time
 from typing import Any

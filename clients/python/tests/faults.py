@@ -1,7 +1,5 @@
 """Runs the checks of recipes through a rolling restart, a killed node, a frozen node and a cancellation."""
 
-from __future__ import annotations
-
 import signal
 import threading
 import time

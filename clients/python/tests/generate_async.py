@@ -1,7 +1,5 @@
 """Generates the asynchronous client from the synchronous one, so that both have the same API. Run by `../generate`."""
 
-from __future__ import annotations
-
 import re
 import sys
 from pathlib import Path

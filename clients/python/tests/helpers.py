@@ -1,7 +1,5 @@
 """Helpers that make tests independent of the machine's speed."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable
 from contextlib import AbstractContextManager

@@ -1,7 +1,5 @@
 """A TCP proxy that gives a real node additional addresses."""
 
-from __future__ import annotations
-
 import contextlib
 import socket
 import threading

@@ -1,7 +1,5 @@
 """Runs the calls of the conformance vectors (clients/conformance/README.md). `--async` selects the asyncio client."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import inspect
@@ -93,7 +91,7 @@ class Program:
 
         try:
             if cancel_s:
-                with contextlib.suppress(asyncio.TimeoutError, Conflict):
+                with contextlib.suppress(TimeoutError, Conflict):
                     if self.kind is Client:
                         with lock:
                             pass

@@ -1,7 +1,5 @@
 """put_many and delete_many on a real cluster. The conformance vectors cover their retries."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
@@ -86,7 +84,8 @@ def test_a_batch_that_progresses_does_not_use_the_retry_budget(monkeypatch: pyte
         responses = [pb.Response(id=first.id, delete={}), *(pb.Response(id=one.id, error=overloaded) for one in rest)]
         yield pb.Responses(responses=responses).SerializeToString()
 
-    methods = {"Serve": grpc.unary_stream_rpc_method_handler(accept_one_entry)}
+    serve: grpc.RpcMethodHandler[bytes, bytes] = grpc.unary_stream_rpc_method_handler(accept_one_entry)
+    methods = {"Serve": serve}
     server = grpc.server(ThreadPoolExecutor(2), [grpc.method_handlers_generic_handler("dynamo.v1.KeyValue", methods)])
     port = server.add_insecure_port("127.0.0.1:0")
     server.start()

@@ -1,7 +1,5 @@
 """Bursts of calls queue in the client."""
 
-from __future__ import annotations
-
 import asyncio
 import threading
 import time
@@ -16,7 +14,7 @@ from dynamo_kv import AsyncClient, Client, Unavailable
 from dynamo_kv._limiter import LIMIT_INITIAL, LIMIT_MIN, ConcurrencyLimiter
 
 
-class LimitedNode(grpc.GenericRpcHandler):  # type: ignore[type-arg]
+class LimitedNode(grpc.GenericRpcHandler):
     """Sends an empty reply after 20 ms, and rejects requests beyond its limit as a node does."""
 
     def __init__(self) -> None:

@@ -1,7 +1,5 @@
 """The client in tests that freeze or move the clocks."""
 
-from __future__ import annotations
-
 import asyncio
 import socket
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """Conditional deletes, linearizable reads and atomic updates on a cluster of three nodes."""
 
-from __future__ import annotations
-
 import asyncio
 from concurrent.futures import ThreadPoolExecutor
 

@@ -1,7 +1,5 @@
 """Endpoints, credentials and argument checks."""
 
-from __future__ import annotations
-
 import asyncio
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Flags, registers, maps and the TTL options of CRDTs, on a real cluster."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """The session backend for Django."""
 
-from __future__ import annotations
-
 import contextlib
 import importlib
 import time

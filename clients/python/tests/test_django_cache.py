@@ -1,7 +1,5 @@
 """The cache backend for Django."""
 
-from __future__ import annotations
-
 import asyncio
 import importlib
 import socket

@@ -1,7 +1,5 @@
 """The client's behaviour while nodes freeze, crash, restart or join."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import threading

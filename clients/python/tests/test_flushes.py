@@ -1,7 +1,5 @@
 """The asynchronous client combines the requests of a busy event loop."""
 
-from __future__ import annotations
-
 import asyncio
 from unittest.mock import Mock
 

@@ -1,7 +1,5 @@
 """Locks on a real cluster. The conformance vectors cover the protocol."""
 
-from __future__ import annotations
-
 import asyncio
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """Runs the recipes of docs/http.md, behind its nginx configuration, and those of docs/grpc.md through faults."""
 
-from __future__ import annotations
-
 import contextlib
 import functools
 import json

@@ -1,7 +1,5 @@
 """Which channels the connection pool replaces after a failure."""
 
-from __future__ import annotations
-
 import itertools
 
 import pytest

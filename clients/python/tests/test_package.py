@@ -1,11 +1,11 @@
 """Generated code, tracing and installation."""
 
-from __future__ import annotations
-
+import inspect
 import os
 import re
 import subprocess
 import sys
+import tomllib
 import venv
 import warnings
 from pathlib import Path
@@ -17,6 +17,7 @@ from opentelemetry.sdk.trace import TracerProvider
 from opentelemetry.sdk.trace.export import SimpleSpanProcessor
 from opentelemetry.sdk.trace.export.in_memory_span_exporter import InMemorySpanExporter
 
+import dynamo_kv
 from dynamo_kv import Conflict, Invalid, _kv_pb2
 from dynamo_kv._tracing import Span
 from dynamo_kv.testing import Ring
@@ -27,12 +28,24 @@ HERE = Path(__file__).resolve().parent
 ROOT = HERE.parents[2]
 RUN = ROOT / "clients/conformance/run.py"
 PROTO = ROOT / "proto/proto"
+PROJECT = tomllib.loads((HERE.parent / "pyproject.toml").read_text())["project"]
+OLDEST_DEPENDENCIES = [requirement.replace(">=", "==") for requirement in PROJECT["dependencies"]]
 
 
 def test_both_clients_have_the_same_methods() -> None:
     assert generate_async.TARGET.read_text() == generate_async.to_async(generate_async.SOURCE.read_text()), (
         "run clients/python/generate"
     )
+
+
+@pytest.mark.parametrize("name", dynamo_kv.__all__)
+def test_public_annotations_can_be_evaluated(name: str) -> None:
+    # `inspect.signature` evaluates annotations, so it fails on a name that is imported only for type checkers.
+    exported = getattr(dynamo_kv, name)
+    if inspect.isclass(exported):
+        inspect.get_annotations(exported)
+        for _, method in inspect.getmembers(exported, inspect.isfunction):
+            inspect.signature(method)
 
 
 def test_generated_code_matches_the_protocol(tmp_path: Path) -> None:
@@ -111,7 +124,7 @@ def test_spans_do_not_repeat_the_applications_warnings(monkeypatch: pytest.Monke
 @pytest.mark.long
 @pytest.mark.parametrize(
     ("source", "versions"),
-    [("git", ["grpcio==1.60.0", "protobuf==4.25.0"]), ("wheel", ["grpcio", "protobuf"])],
+    [("git", OLDEST_DEPENDENCIES), ("wheel", ["grpcio", "protobuf"])],
     ids=["git-oldest", "wheel-newest"],
 )
 def test_installs_without_protoc(dynamo: Ring, tmp_path: Path, source: str, versions: list[str]) -> None:

@@ -1,7 +1,5 @@
 """Extracts the examples of the README and the manual's guides, and runs them against a real cluster."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import functools
@@ -185,7 +183,7 @@ def check_lock(recipes: dict[str, Any], name: str) -> None:
         async def contend() -> None:
             await recipes["exclusively_async"](name, lambda lock: asyncio.to_thread(work, lock))
             for delay in 0, 0.001, 0.005:
-                with pytest.raises(asyncio.TimeoutError):
+                with pytest.raises(TimeoutError):
                     await asyncio.wait_for(recipes["exclusively_async"](name, lambda _: asyncio.Future()), delay)
             await recipes["async_locks"].close()
 

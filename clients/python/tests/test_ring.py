@@ -1,7 +1,5 @@
 """Client calls on a real cluster."""
 
-from __future__ import annotations
-
 import asyncio
 import pickle
 import shutil

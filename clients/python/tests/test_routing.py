@@ -1,7 +1,5 @@
 """Routing, streams and hedging with real nodes."""
 
-from __future__ import annotations
-
 import asyncio
 import gc
 import os

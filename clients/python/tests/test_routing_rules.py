@@ -1,7 +1,5 @@
 """The rules of routing and hedging that need no nodes."""
 
-from __future__ import annotations
-
 import hashlib
 import sys
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """The client in forking and green-threaded servers. Each program runs in its own process."""
 
-from __future__ import annotations
-
 import os
 import pickle
 import socket

@@ -1,7 +1,5 @@
 """Watches on a real cluster. The conformance vectors cover the detailed rules."""
 
-from __future__ import annotations
-
 import asyncio
 import subprocess
 import sys
@@ -151,7 +149,7 @@ def test_asyncio(dynamo: Ring) -> None:
             assert not await anext(watch)
             stream = watch._state._connection
             # A cancelled wait keeps the stream open, and loses no event.
-            with pytest.raises(asyncio.TimeoutError):
+            with pytest.raises(TimeoutError):
                 await asyncio.wait_for(anext(watch), 0.05)
             await kv.put("a", "x")
             assert (await anext(watch)).text == "x"

@@ -1,7 +1,5 @@
 """The asyncio client. Generated from _client.py by `clients/python/generate`."""
 
-from __future__ import annotations
-
 import copy
 import dataclasses
 import math
@@ -11,7 +9,6 @@ from collections.abc import AsyncIterator, Callable, Iterable, Mapping
 from contextlib import AbstractAsyncContextManager
 from datetime import timedelta
 from types import TracebackType
-from typing import TypeVar
 
 from . import _batches as batches
 from ._attempts import Shared
@@ -26,8 +23,6 @@ from ._operations import Operations, Policy
 from ._quorum import Quorum, settings_of
 from ._router import Routing, Status
 from ._watch import SILENCE_S, WatchState
-
-K = TypeVar("K", bound=Key)
 
 
 class AsyncClient:
@@ -126,7 +121,7 @@ class AsyncClient:
         """
         return await self._driver.run(self._ops.get_linearizable(key))
 
-    async def get_many(self, keys: Iterable[K]) -> dict[K, Found]:
+    async def get_many[K: Key](self, keys: Iterable[K]) -> dict[K, Found]:
         """Reads many keys, in batches of 100. The result has an entry for every key, falsy if the key is absent."""
         return await self._driver.run(batches.get_many(self._ops, keys))
 
@@ -167,7 +162,7 @@ class AsyncClient:
         """
         return await self._driver.run(self._ops.put(key, value, seen, ttl))
 
-    async def put_many(self, items: Mapping[K, Value] | Iterable[tuple[K, Value]], *, ttl: Ttl = None) -> None:
+    async def put_many[K: Key](self, items: Mapping[K, Value] | Iterable[tuple[K, Value]], *, ttl: Ttl = None) -> None:
         """Replaces the values of many keys, like ``put``. If a key occurs twice, its last value wins.
 
         Each batch of 100 keys has its own timeout. The call is not atomic: after an error with the outcome ``unknown``,

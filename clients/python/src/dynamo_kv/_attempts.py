@@ -1,12 +1,12 @@
 """The retry loop of one operation: node selection, deadlines, backoff, and the final error."""
 
-from __future__ import annotations
-
 import random
 from collections.abc import Callable
 from dataclasses import dataclass, field, replace
 from types import TracebackType
-from typing import Any, TypeVar
+from typing import Any
+
+from google.protobuf.message import Message
 
 from . import _kv_pb2 as kv
 from ._budget import Budget
@@ -18,11 +18,10 @@ from ._nodes import Node, Nodes
 from ._retries import AttemptHistory, writes_in
 from ._routed import LATE_S, RoutedRequest
 from ._router import Router, Routing
-from ._steps import LIST_KEYS, Attempt, AwaitAdmission, AwaitResolution, Headers, Method, Pause, Q, R, Steps
+from ._steps import LIST_KEYS, Attempt, AwaitAdmission, AwaitResolution, Headers, Method, Pause, Steps
 from ._streams import Exchange, Stream, encode_duration
 from ._tracing import Span
 
-E = TypeVar("E", bound=Error)
 # The recipient of an attempt: an endpoint, or a member of the ring.
 Target = Node | Stream
 
@@ -112,7 +111,7 @@ class Operation:
         self._tried: set[object] = set()
         self._needs_endpoint = False
 
-    def send(self, method: Method[Q, R], request: Q) -> Steps[R]:
+    def send[Q, R: Message](self, method: Method[Q, R], request: Q) -> Steps[R]:
         """Sends a unary request, with retries, until a node replies or the deadline passes."""
         self.start_request()
         while True:
@@ -137,7 +136,7 @@ class Operation:
                 self._update_health(node, failure, started)
             return resumable
 
-    def attempt(self, method: Method[Q, R], request: Q) -> Steps[tuple[Target, float, Any]]:
+    def attempt[Q, R: Message](self, method: Method[Q, R], request: Q) -> Steps[tuple[Target, float, Any]]:
         """Makes one attempt. Returns the node, the start time, and the result as described for ``Attempt``."""
         limiter = self._shared.nodes().limiter
         # Started operations go first. Otherwise, in a burst, every update would read and none would write in time.
@@ -164,7 +163,7 @@ class Operation:
         if not self._has_stalled and (now := monotonic()) >= started + self._attempt_timeout + STALL_S:
             self._has_stalled, self._deadline = True, now + self._timeout
 
-    def _send_to_next_node(self, method: Method[Q, R], request: Q) -> Steps[tuple[Target, float, Any]]:
+    def _send_to_next_node[Q, R: Message](self, method: Method[Q, R], request: Q) -> Steps[tuple[Target, float, Any]]:
         router = self._shared.routing.router()
         is_routed = router.settings.is_enabled and bool(method.request_field)
         nodes = self._shared.nodes()
@@ -217,7 +216,7 @@ class Operation:
             return []
         return router.fallback_nodes(self._shared.nodes(), self._attempts_by_node, now)
 
-    def _routed(self, router: Router, method: Method[Q, R], request: Q) -> RoutedRequest:
+    def _routed[Q, R: Message](self, router: Router, method: Method[Q, R], request: Q) -> RoutedRequest:
         nodes = self._shared.nodes()
         return RoutedRequest(router, nodes, method, request, self._tried, self._deadline, self._attempt_timeout)
 
@@ -270,7 +269,7 @@ class Operation:
         if router:
             router.on_reply(reply)
 
-    def _record_attempt(self, method: Method[Q, R], request: Q, started: float, result: Any) -> None:
+    def _record_attempt[Q, R: Message](self, method: Method[Q, R], request: Q, started: float, result: Any) -> None:
         if method.is_write:
             outcome = write_outcome(result)
             self.record_outcome(outcome)
@@ -334,7 +333,7 @@ class Operation:
         failure, node = (self._last_with_reason or last) if last[0].is_retryable() else last
         return self.error(failure.error_type(), failure.message, reason=failure.reason, node=node)
 
-    def error(self, kind: type[E], message: str, *, reason: str = "", node: str = "") -> E:
+    def error[E: Error](self, kind: type[E], message: str, *, reason: str = "", node: str = "") -> E:
         """Returns an error with this operation's details."""
         error = kind(
             message,

@@ -1,10 +1,7 @@
 """Operations on many keys. They work in chunks, and each chunk has the client's timeout."""
 
-from __future__ import annotations
-
 import itertools
 from collections.abc import Callable, Iterable, Iterator, Mapping
-from typing import TypeVar
 
 from . import _kv_pb2 as kv
 from ._attempts import Operation, Target
@@ -14,8 +11,6 @@ from ._found import Found, Key, Ttl, Value, decode_found, decode_name, encode_na
 from ._operations import Operations
 from ._steps import BATCH_GET, BATCH_PUT, SERVE, Steps
 
-K = TypeVar("K", bound=Key)
-Write = TypeVar("Write", kv.PutRequest, kv.DeleteRequest)
 # The result of one attempt at a batch of writes: the node, the start time, the RPC's failure, and by position the
 # result of each entry that has one (None for a success).
 BatchResult = tuple[Target, float, Failure | None, dict[int, Failure | None]]
@@ -27,7 +22,7 @@ BATCH_BYTES_MAX = 1 << 20
 NO_RESULT = Failure("UNAVAILABLE", "the node returned no result for this key", outcome="unknown")
 
 
-def get_many(client: Operations, names: Iterable[K]) -> Steps[dict[K, Found]]:
+def get_many[K: Key](client: Operations, names: Iterable[K]) -> Steps[dict[K, Found]]:
     """Reads many keys."""
     if isinstance(names, (str, bytes)):
         raise TypeError("get_many() takes a list of keys; use get() for one key")
@@ -45,7 +40,7 @@ def get_many(client: Operations, names: Iterable[K]) -> Steps[dict[K, Found]]:
     return {name: found[key] for name, key in keys.items()}
 
 
-def put_many(client: Operations, items: Mapping[K, Value] | Iterable[tuple[K, Value]], ttl: Ttl) -> Steps[None]:
+def put_many[K: Key](client: Operations, items: Mapping[K, Value] | Iterable[tuple[K, Value]], ttl: Ttl) -> Steps[None]:
     """Replaces the values of many keys."""
     values: dict[bytes, bytes] = {}
     for item in items.items() if isinstance(items, Mapping) else items:
@@ -143,7 +138,7 @@ def _read_chunk(client: Operations, operation: Operation, keys: list[bytes]) -> 
     return replies
 
 
-def _write_batch(
+def _write_batch[Write: (kv.PutRequest, kv.DeleteRequest)](
     operation: Operation, writes: list[Write], attempt: Callable[[Operation, list[Write]], Steps[BatchResult]]
 ) -> Steps[None]:
     """Sends a batch, and retries the failed entries with their original op_id."""

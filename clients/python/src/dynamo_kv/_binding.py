@@ -1,7 +1,5 @@
 """Decides which cluster a client uses. clients/conformance/clusters.md specifies the rules."""
 
-from __future__ import annotations
-
 import contextlib
 import logging
 import math

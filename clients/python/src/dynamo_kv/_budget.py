@@ -1,7 +1,5 @@
 """A limit on additional requests, in proportion to the regular ones."""
 
-from __future__ import annotations
-
 
 class Budget:
     """A token bucket that starts full."""

@@ -1,7 +1,5 @@
 """Real time for timeouts, also while a test has frozen or moved the clocks with freezegun, time-machine or a mock."""
 
-from __future__ import annotations
-
 import asyncio
 import importlib.util
 import sys

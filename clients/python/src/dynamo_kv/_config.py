@@ -1,7 +1,5 @@
 """The client's settings, from arguments, then the environment, then the directory mounted into pods."""
 
-from __future__ import annotations
-
 import ipaddress
 import os
 import ssl

@@ -1,7 +1,5 @@
 """The pauses and the deadline of compare-and-swap loops."""
 
-from __future__ import annotations
-
 import random
 
 from ._clock import monotonic

@@ -1,7 +1,5 @@
 """Operations on CRDTs: counters, sets, flags, registers and maps."""
 
-from __future__ import annotations
-
 import operator
 import os
 from collections.abc import Iterable, Sequence

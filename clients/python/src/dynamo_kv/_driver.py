@@ -1,7 +1,5 @@
 """Executes the steps of operations with blocking I/O."""
 
-from __future__ import annotations
-
 import concurrent.futures
 import contextlib
 import math
@@ -9,7 +7,7 @@ import os
 import queue
 import threading
 import time
-from typing import Any, NoReturn, TypeVar
+from typing import Any, NoReturn
 
 import grpc
 
@@ -19,8 +17,6 @@ from ._failures import FORKED, STREAM_ENDED, STREAM_TIMED_OUT, Failure
 from ._nodes import Nodes, open_blocking_channel, resolve
 from ._process import NOT_PICKLABLE, process
 from ._steps import WATCH, Attempt, AwaitAdmission, AwaitResolution, AwaitResponse, Pause, Receive, Steps
-
-T = TypeVar("T")
 
 
 class Driver:
@@ -43,7 +39,7 @@ class Driver:
             self._pool = os.getpid(), nodes
         return nodes
 
-    def run(self, steps: Steps[T]) -> T:
+    def run[T](self, steps: Steps[T]) -> T:
         """Executes an operation and returns its result."""
         process.check()
         self._resolve_if_due()

@@ -1,13 +1,11 @@
 """Executes the steps of operations on asyncio."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import os
 from collections import deque
 from socket import SOCK_STREAM
-from typing import Any, NoReturn, TypeVar
+from typing import Any, NoReturn
 
 import grpc
 import grpc.aio
@@ -20,8 +18,6 @@ from ._nodes import Nodes
 from ._process import NOT_PICKLABLE, process
 from ._steps import WATCH, Attempt, AwaitAdmission, AwaitResolution, AwaitResponse, Pause, Receive, Steps
 from ._streams import Stream
-
-T = TypeVar("T")
 
 # The limits on deferring a flush in a busy event loop. They leave time for a response before a request is hedged.
 FLUSH_TURNS_MAX, FLUSH_DEFERRAL_MAX_S = 4, DELAY_MIN_S / 2
@@ -58,7 +54,7 @@ class AsyncDriver:
             nodes = self._nodes[owner] = self._template.fresh_copy()
         return nodes
 
-    async def run(self, steps: Steps[T]) -> T:
+    async def run[T](self, steps: Steps[T]) -> T:
         """Executes an operation and returns its result."""
         process.check()
         self._resolve_if_due()

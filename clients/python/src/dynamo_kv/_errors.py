@@ -1,11 +1,9 @@
 """The client's exceptions."""
 
-from __future__ import annotations
+from typing import Literal
 
-from typing import TYPE_CHECKING, Literal
-
-if TYPE_CHECKING:
-    from ._found import Found
+# Lazy, because _found imports this module.
+lazy from ._found import Found
 
 # Longer keys are truncated in messages.
 KEY_CHARACTERS_MAX = 100

@@ -1,7 +1,5 @@
 """Classifies failed attempts: whether to retry, which error to raise, and whether a write may have been applied."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from typing import Any
 
@@ -55,8 +53,7 @@ class Failure:
     def from_rpc(error: Any) -> Failure:
         """Converts a ``grpc.RpcError``."""
         code, message = error.code().name, error.details() or ""
-        # iter() is needed for older grpcio releases, whose `Metadata.keys()` returns pairs.
-        trailers = dict(iter(error.trailing_metadata() or ()))
+        trailers = dict(error.trailing_metadata() or ())
         reason, reported = trailers.get("dynamo-reason", ""), trailers.get("dynamo-outcome", "")
         is_unsent = code in NOT_APPLIED or (not reason and message.startswith(NOT_CONNECTED))
         inferred: Outcome = "not_applied" if is_unsent and not reported else "unknown"

@@ -1,9 +1,7 @@
 """The results of reads, and the conversion of keys, values and TTLs to and from the protocol."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field
-from datetime import datetime, timedelta, timezone
+from datetime import UTC, datetime, timedelta
 
 from . import _kv_pb2 as kv
 from ._errors import Conflict, Invalid
@@ -14,7 +12,7 @@ Ttl = float | timedelta | None
 Data = int | bool | bytes | frozenset[str] | dict[str, "Data"]
 
 # The end of the range of a datetime.
-DATETIME_MS_MAX = int(datetime(9999, 12, 31, tzinfo=timezone.utc).timestamp() * 1000)
+DATETIME_MS_MAX = int(datetime(9999, 12, 31, tzinfo=UTC).timestamp() * 1000)
 
 
 @dataclass(frozen=True)
@@ -179,7 +177,7 @@ def decode_expiry(milliseconds: int) -> datetime | None:
     """Converts Unix milliseconds. Returns None for 0, which means never, and beyond the range of a datetime."""
     if not 0 < milliseconds < DATETIME_MS_MAX:
         return None
-    return datetime.fromtimestamp(milliseconds / 1000, timezone.utc)
+    return datetime.fromtimestamp(milliseconds / 1000, UTC)
 
 
 def decode_data(typed: kv.TypedValue) -> Data | None:

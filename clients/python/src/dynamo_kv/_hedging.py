@@ -1,7 +1,5 @@
 """The delay after which a request also goes to a second node."""
 
-from __future__ import annotations
-
 import math
 from collections import deque
 

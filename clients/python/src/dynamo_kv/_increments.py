@@ -4,8 +4,6 @@ Threads that each ran their own compare-and-swap loop would mostly conflict with
 prevent that, but during an outage each thread would wait for the timeouts of all threads before it.
 """
 
-from __future__ import annotations
-
 import os
 import threading
 import weakref

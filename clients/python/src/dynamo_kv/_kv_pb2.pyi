@@ -2,7 +2,8 @@ from google.protobuf.internal import containers as _containers
 from google.protobuf.internal import enum_type_wrapper as _enum_type_wrapper
 from google.protobuf import descriptor as _descriptor
 from google.protobuf import message as _message
-from typing import ClassVar as _ClassVar, Iterable as _Iterable, Mapping as _Mapping, Optional as _Optional, Union as _Union
+from collections.abc import Iterable as _Iterable, Mapping as _Mapping
+from typing import ClassVar as _ClassVar, Optional as _Optional, Union as _Union
 
 DESCRIPTOR: _descriptor.FileDescriptor
 
@@ -116,7 +117,7 @@ class GetRequest(_message.Message):
     bucket_version: int
     reply_bytes_max: int
     absent_ok: bool
-    def __init__(self, bucket: _Optional[str] = ..., key: _Optional[bytes] = ..., r: _Optional[_Union[Replicas, _Mapping]] = ..., pr: _Optional[_Union[Replicas, _Mapping]] = ..., bucket_version: _Optional[int] = ..., reply_bytes_max: _Optional[int] = ..., absent_ok: bool = ...) -> None: ...
+    def __init__(self, bucket: _Optional[str] = ..., key: _Optional[bytes] = ..., r: _Optional[_Union[Replicas, _Mapping]] = ..., pr: _Optional[_Union[Replicas, _Mapping]] = ..., bucket_version: _Optional[int] = ..., reply_bytes_max: _Optional[int] = ..., absent_ok: _Optional[bool] = ...) -> None: ...
 
 class GetResponse(_message.Message):
     __slots__ = ("versions", "context", "deleted_concurrently", "info", "typed", "left_out", "typed_expires_at_ms")
@@ -134,7 +135,7 @@ class GetResponse(_message.Message):
     typed: TypedValue
     left_out: int
     typed_expires_at_ms: int
-    def __init__(self, versions: _Optional[_Iterable[_Union[Version, _Mapping]]] = ..., context: _Optional[bytes] = ..., deleted_concurrently: bool = ..., info: _Optional[_Union[ResponseInfo, _Mapping]] = ..., typed: _Optional[_Union[TypedValue, _Mapping]] = ..., left_out: _Optional[int] = ..., typed_expires_at_ms: _Optional[int] = ...) -> None: ...
+    def __init__(self, versions: _Optional[_Iterable[_Union[Version, _Mapping]]] = ..., context: _Optional[bytes] = ..., deleted_concurrently: _Optional[bool] = ..., info: _Optional[_Union[ResponseInfo, _Mapping]] = ..., typed: _Optional[_Union[TypedValue, _Mapping]] = ..., left_out: _Optional[int] = ..., typed_expires_at_ms: _Optional[int] = ...) -> None: ...
 
 class Version(_message.Message):
     __slots__ = ("value", "written_at_ms", "expires_at_ms")
@@ -212,7 +213,7 @@ class Attempt(_message.Message):
     MAY_BE_RETRY_FIELD_NUMBER: _ClassVar[int]
     retry_age_ms: int
     may_be_retry: bool
-    def __init__(self, retry_age_ms: _Optional[int] = ..., may_be_retry: bool = ...) -> None: ...
+    def __init__(self, retry_age_ms: _Optional[int] = ..., may_be_retry: _Optional[bool] = ...) -> None: ...
 
 class PutResponse(_message.Message):
     __slots__ = ("context", "outcome", "info")
@@ -248,7 +249,7 @@ class DeleteRequest(_message.Message):
     zones: Replicas
     bucket_version: int
     attempt: Attempt
-    def __init__(self, bucket: _Optional[str] = ..., key: _Optional[bytes] = ..., context: _Optional[bytes] = ..., force: bool = ..., w: _Optional[_Union[Replicas, _Mapping]] = ..., pw: _Optional[_Union[Replicas, _Mapping]] = ..., dw: _Optional[_Union[Replicas, _Mapping]] = ..., op_id: _Optional[bytes] = ..., zones: _Optional[_Union[Replicas, _Mapping]] = ..., bucket_version: _Optional[int] = ..., attempt: _Optional[_Union[Attempt, _Mapping]] = ...) -> None: ...
+    def __init__(self, bucket: _Optional[str] = ..., key: _Optional[bytes] = ..., context: _Optional[bytes] = ..., force: _Optional[bool] = ..., w: _Optional[_Union[Replicas, _Mapping]] = ..., pw: _Optional[_Union[Replicas, _Mapping]] = ..., dw: _Optional[_Union[Replicas, _Mapping]] = ..., op_id: _Optional[bytes] = ..., zones: _Optional[_Union[Replicas, _Mapping]] = ..., bucket_version: _Optional[int] = ..., attempt: _Optional[_Union[Attempt, _Mapping]] = ...) -> None: ...
 
 class DeleteResponse(_message.Message):
     __slots__ = ("context", "outcome", "info")
@@ -404,7 +405,7 @@ class ListKeysRequest(_message.Message):
     page_size: int
     limit: int
     with_contexts: bool
-    def __init__(self, bucket: _Optional[str] = ..., prefix: _Optional[bytes] = ..., page_token: _Optional[bytes] = ..., page_size: _Optional[int] = ..., limit: _Optional[int] = ..., with_contexts: bool = ...) -> None: ...
+    def __init__(self, bucket: _Optional[str] = ..., prefix: _Optional[bytes] = ..., page_token: _Optional[bytes] = ..., page_size: _Optional[int] = ..., limit: _Optional[int] = ..., with_contexts: _Optional[bool] = ...) -> None: ...
 
 class ListKeysResponse(_message.Message):
     __slots__ = ("keys", "next_page_token", "contexts")
@@ -422,7 +423,7 @@ class GetRingRequest(_message.Message):
     WITH_PRIMARIES_FIELD_NUMBER: _ClassVar[int]
     known_epoch: int
     with_primaries: bool
-    def __init__(self, known_epoch: _Optional[int] = ..., with_primaries: bool = ...) -> None: ...
+    def __init__(self, known_epoch: _Optional[int] = ..., with_primaries: _Optional[bool] = ...) -> None: ...
 
 class GetRingResponse(_message.Message):
     __slots__ = ("epoch", "ring", "member_id", "cluster_id", "primaries")
@@ -510,7 +511,7 @@ class UpdateRequest(_message.Message):
     initial_ttl_ms: int
     keep_expiry: bool
     attempt: Attempt
-    def __init__(self, bucket: _Optional[str] = ..., key: _Optional[bytes] = ..., increment: _Optional[int] = ..., set: _Optional[_Union[SetUpdate, _Mapping]] = ..., flag: bool = ..., register: _Optional[bytes] = ..., map: _Optional[_Union[MapUpdate, _Mapping]] = ..., context: _Optional[bytes] = ..., op_id: _Optional[bytes] = ..., w: _Optional[_Union[Replicas, _Mapping]] = ..., pw: _Optional[_Union[Replicas, _Mapping]] = ..., dw: _Optional[_Union[Replicas, _Mapping]] = ..., zones: _Optional[_Union[Replicas, _Mapping]] = ..., bucket_version: _Optional[int] = ..., expires_at_ms: _Optional[int] = ..., return_value: bool = ..., ttl_ms: _Optional[int] = ..., initial_ttl_ms: _Optional[int] = ..., keep_expiry: bool = ..., attempt: _Optional[_Union[Attempt, _Mapping]] = ...) -> None: ...
+    def __init__(self, bucket: _Optional[str] = ..., key: _Optional[bytes] = ..., increment: _Optional[int] = ..., set: _Optional[_Union[SetUpdate, _Mapping]] = ..., flag: _Optional[bool] = ..., register: _Optional[bytes] = ..., map: _Optional[_Union[MapUpdate, _Mapping]] = ..., context: _Optional[bytes] = ..., op_id: _Optional[bytes] = ..., w: _Optional[_Union[Replicas, _Mapping]] = ..., pw: _Optional[_Union[Replicas, _Mapping]] = ..., dw: _Optional[_Union[Replicas, _Mapping]] = ..., zones: _Optional[_Union[Replicas, _Mapping]] = ..., bucket_version: _Optional[int] = ..., expires_at_ms: _Optional[int] = ..., return_value: _Optional[bool] = ..., ttl_ms: _Optional[int] = ..., initial_ttl_ms: _Optional[int] = ..., keep_expiry: _Optional[bool] = ..., attempt: _Optional[_Union[Attempt, _Mapping]] = ...) -> None: ...
 
 class SetUpdate(_message.Message):
     __slots__ = ("add", "remove")
@@ -540,7 +541,7 @@ class FieldUpdate(_message.Message):
     flag: bool
     register: bytes
     remove: bool
-    def __init__(self, name: _Optional[bytes] = ..., increment: _Optional[int] = ..., set: _Optional[_Union[SetUpdate, _Mapping]] = ..., flag: bool = ..., register: _Optional[bytes] = ..., remove: bool = ...) -> None: ...
+    def __init__(self, name: _Optional[bytes] = ..., increment: _Optional[int] = ..., set: _Optional[_Union[SetUpdate, _Mapping]] = ..., flag: _Optional[bool] = ..., register: _Optional[bytes] = ..., remove: _Optional[bool] = ...) -> None: ...
 
 class UpdateResponse(_message.Message):
     __slots__ = ("context", "outcome", "info", "typed", "expires_in_ms")
@@ -644,7 +645,7 @@ class WatchRequest(_message.Message):
     prefix: bytes
     reply_bytes_max: int
     resume: bool
-    def __init__(self, bucket: _Optional[str] = ..., key: _Optional[bytes] = ..., prefix: _Optional[bytes] = ..., reply_bytes_max: _Optional[int] = ..., resume: bool = ...) -> None: ...
+    def __init__(self, bucket: _Optional[str] = ..., key: _Optional[bytes] = ..., prefix: _Optional[bytes] = ..., reply_bytes_max: _Optional[int] = ..., resume: _Optional[bool] = ...) -> None: ...
 
 class WatchEvent(_message.Message):
     __slots__ = ("ready", "changed", "alive")
@@ -690,7 +691,7 @@ class TypedValue(_message.Message):
     flag: bool
     register: RegisterValue
     map: MapValue
-    def __init__(self, counter: _Optional[int] = ..., set: _Optional[_Union[SetValue, _Mapping]] = ..., flag: bool = ..., register: _Optional[_Union[RegisterValue, _Mapping]] = ..., map: _Optional[_Union[MapValue, _Mapping]] = ...) -> None: ...
+    def __init__(self, counter: _Optional[int] = ..., set: _Optional[_Union[SetValue, _Mapping]] = ..., flag: _Optional[bool] = ..., register: _Optional[_Union[RegisterValue, _Mapping]] = ..., map: _Optional[_Union[MapValue, _Mapping]] = ...) -> None: ...
 
 class SetValue(_message.Message):
     __slots__ = ("members",)
@@ -744,7 +745,7 @@ class ReplicaGetResponse(_message.Message):
     ring_epoch: int
     primary: bool
     rules: ReadRules
-    def __init__(self, state: _Optional[bytes] = ..., suspect: bool = ..., ring_epoch: _Optional[int] = ..., primary: bool = ..., rules: _Optional[_Union[ReadRules, _Mapping]] = ...) -> None: ...
+    def __init__(self, state: _Optional[bytes] = ..., suspect: _Optional[bool] = ..., ring_epoch: _Optional[int] = ..., primary: _Optional[bool] = ..., rules: _Optional[_Union[ReadRules, _Mapping]] = ...) -> None: ...
 
 class ReadRules(_message.Message):
     __slots__ = ("quorum", "last_write_wins", "nodes_only", "version")
@@ -756,7 +757,7 @@ class ReadRules(_message.Message):
     last_write_wins: bool
     nodes_only: bool
     version: int
-    def __init__(self, quorum: _Optional[_Union[EffectiveQuorum, _Mapping]] = ..., last_write_wins: bool = ..., nodes_only: bool = ..., version: _Optional[int] = ...) -> None: ...
+    def __init__(self, quorum: _Optional[_Union[EffectiveQuorum, _Mapping]] = ..., last_write_wins: _Optional[bool] = ..., nodes_only: _Optional[bool] = ..., version: _Optional[int] = ...) -> None: ...
 
 class BucketCount(_message.Message):
     __slots__ = ("name", "keys", "deleted", "bytes")
@@ -794,4 +795,4 @@ class LocatedCopy(_message.Message):
     digest: int
     siblings: int
     deleted: bool
-    def __init__(self, member_id: _Optional[str] = ..., role: _Optional[_Union[LocatedCopy.Role, str]] = ..., hint_for: _Optional[str] = ..., digest: _Optional[int] = ..., siblings: _Optional[int] = ..., deleted: bool = ...) -> None: ...
+    def __init__(self, member_id: _Optional[str] = ..., role: _Optional[_Union[LocatedCopy.Role, str]] = ..., hint_for: _Optional[str] = ..., digest: _Optional[int] = ..., siblings: _Optional[int] = ..., deleted: _Optional[bool] = ...) -> None: ...

@@ -1,7 +1,5 @@
 """The protocol of a lock, as steps that both clients execute. clients/conformance/locks.md specifies it."""
 
-from __future__ import annotations
-
 import contextlib
 import logging
 import math
@@ -9,7 +7,6 @@ import random
 import secrets
 import threading
 from datetime import timedelta
-from typing import TypeVar
 
 from ._clock import monotonic
 from ._errors import Conflict, Error, Invalid, Unavailable
@@ -18,8 +15,6 @@ from ._found import Found, Key, decode_name, encode_name
 from ._operations import Operations
 from ._steps import Steps
 from ._watch import SILENCE_S, WatchState
-
-E = TypeVar("E", bound=Error)
 
 TTL_MIN_S, TTL_MAX_S = 1, 24 * 3600
 # The upper bound of the pause after a lost race is the write's duration times a factor, which doubles each time.
@@ -167,5 +162,5 @@ class Lease:
     def _is_own(self, found: Found) -> bool:
         return found.values == (self._owner,)
 
-    def _error(self, kind: type[E], message: str, reason: str = "") -> E:
+    def _error[E: Error](self, kind: type[E], message: str, reason: str = "") -> E:
         return kind(message, operation="lock", bucket=self._ops.bucket or "default", key=self.name, reason=reason)

@@ -1,7 +1,5 @@
 """Limits a client's concurrent requests, so that a burst queues instead of being rejected by the nodes."""
 
-from __future__ import annotations
-
 import threading
 from collections import deque
 from concurrent.futures import Future

@@ -1,7 +1,5 @@
 """Selects between a member's name and its IP address. clients/conformance/routing.md specifies the rules."""
 
-from __future__ import annotations
-
 
 class Location:
     """The IP address of one member, and whether the next connection uses it."""

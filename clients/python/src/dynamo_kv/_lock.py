@@ -1,7 +1,5 @@
 """The lock of the synchronous client, which renews its lease in a thread."""
 
-from __future__ import annotations
-
 import contextlib
 import threading
 import time

@@ -1,21 +1,16 @@
 """The lock of the asyncio client, which renews its lease in a task."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
-import sys
 from collections.abc import AsyncIterator, Callable, Coroutine
 from contextlib import asynccontextmanager
-from typing import Any, TypeVar
+from typing import Any
 
 from ._clock import monotonic, wait
 from ._driver_async import AsyncDriver
 from ._errors import Error
 from ._lease import Lease
 from ._watch import WatchState
-
-T = TypeVar("T")
 
 
 class AsyncLock:
@@ -44,11 +39,11 @@ async def hold(driver: AsyncDriver, new_lease: Callable[[], Lease]) -> AsyncIter
             yield AsyncLock(lease)
         except asyncio.CancelledError:
             # Any other cancellation must propagate.
-            if not guard.done() or guard.cancelled() or uncancel(holder):
+            if not guard.done() or guard.cancelled() or holder.uncancel():
                 raise
         else:
             if guard.done():
-                uncancel(holder)
+                holder.uncancel()
         finally:
             guard.cancel()
         if not lease.remaining():
@@ -107,7 +102,7 @@ async def run_at_most(seconds: float, work: Coroutine[Any, Any, object]) -> None
         task.cancel()
 
 
-async def run_to_completion(work: Coroutine[Any, Any, T]) -> T:
+async def run_to_completion[T](work: Coroutine[Any, Any, T]) -> T:
     """Runs ``work``, and delays a cancellation until it has ended. A second cancellation leaves it running."""
     task = asyncio.create_task(work)
     try:
@@ -115,10 +110,3 @@ async def run_to_completion(work: Coroutine[Any, Any, T]) -> T:
     except asyncio.CancelledError:
         await asyncio.wait([task])
         raise
-
-
-def uncancel(task: asyncio.Task[Any]) -> int:
-    """Withdraws one cancellation of the task, and returns how many remain. Python 3.10 does not count them."""
-    if sys.version_info >= (3, 11):
-        return task.uncancel()
-    return 0

@@ -1,7 +1,5 @@
 """The client's connection pool: one channel per node, health tracking, and round-robin node selection."""
 
-from __future__ import annotations
-
 import copy
 import itertools
 import math

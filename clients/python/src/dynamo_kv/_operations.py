@@ -1,7 +1,5 @@
 """Single-key operations on plain values, as steps that both clients execute."""
 
-from __future__ import annotations
-
 import logging
 import os
 import random

@@ -8,8 +8,6 @@ This module polls instead of using locks: a lock can be held during a fork, and 
 monkey-patching would block every greenlet.
 """
 
-from __future__ import annotations
-
 import atexit
 import importlib
 import os

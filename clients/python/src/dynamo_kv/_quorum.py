@@ -1,15 +1,12 @@
 """Tunable consistency."""
 
-from __future__ import annotations
-
 from dataclasses import asdict, dataclass
-from typing import Literal, TypeVar
+from typing import Literal
 
 from . import _kv_pb2 as kv
 from ._errors import Invalid
 
 Replicas = int | Literal["one", "quorum", "all"]
-Request = TypeVar("Request", kv.GetRequest, kv.PutRequest, kv.DeleteRequest, kv.UpdateRequest)
 
 LEVELS = {"one": kv.Replicas.LEVEL_ONE, "quorum": kv.Replicas.LEVEL_QUORUM, "all": kv.Replicas.LEVEL_ALL}
 
@@ -40,7 +37,9 @@ def settings_of(quorum: Quorum) -> dict[str, Replicas]:
     return {name: amount for name, amount in asdict(quorum).items() if amount is not None}
 
 
-def with_quorum(request: Request, quorum: Quorum) -> Request:
+def with_quorum[Request: (kv.GetRequest, kv.PutRequest, kv.DeleteRequest, kv.UpdateRequest)](
+    request: Request, quorum: Quorum
+) -> Request:
     """Sets the quorum fields that this kind of request has, and returns the request."""
     for name in ("r", "pr") if isinstance(request, kv.GetRequest) else ("w", "pw", "dw"):
         amount = getattr(quorum, name)

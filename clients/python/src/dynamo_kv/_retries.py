@@ -1,7 +1,5 @@
 """Fills in the ``attempt`` field of writes, from which a node decides whether to search for an earlier attempt."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from . import _kv_pb2 as kv

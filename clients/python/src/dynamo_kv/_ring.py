@@ -1,7 +1,5 @@
 """The client's copy of the ring, which maps a key to its primaries."""
 
-from __future__ import annotations
-
 import hashlib
 from dataclasses import dataclass
 

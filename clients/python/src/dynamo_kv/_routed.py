@@ -1,7 +1,5 @@
 """One attempt at a primary of a key, with its hedge."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import dataclass, replace
 from typing import Any

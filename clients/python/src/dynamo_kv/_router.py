@@ -3,8 +3,6 @@
 clients/conformance/routing.md specifies the rules.
 """
 
-from __future__ import annotations
-
 import contextlib
 import logging
 import math

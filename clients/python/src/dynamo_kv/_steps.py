@@ -4,13 +4,11 @@ An operation is a generator that does no I/O itself: it yields a step and is sen
 and the asynchronous client therefore share all their logic.
 """
 
-from __future__ import annotations
-
 from collections.abc import Generator, Sequence
 from concurrent.futures import Future
 from dataclasses import dataclass
 from operator import methodcaller
-from typing import TYPE_CHECKING, Any, Generic, Protocol, TypeVar
+from typing import TYPE_CHECKING, Any, Protocol
 
 from google.protobuf.message import Message
 
@@ -21,13 +19,10 @@ if TYPE_CHECKING:
     from ._streams import Exchange
 
 Headers = tuple[tuple[str, str], ...]
-Q = TypeVar("Q")
-R = TypeVar("R", bound=Message)
-T = TypeVar("T")
 
 
 @dataclass(frozen=True)
-class Method(Generic[Q, R]):
+class Method[Q, R: Message]:
     """An RPC of the KeyValue service."""
 
     name: str
@@ -147,4 +142,4 @@ class Receive:
     stream: Stream
 
 
-Steps = Generator[Attempt | AwaitResponse | AwaitAdmission | Pause | AwaitResolution | Receive, Any, T]
+type Steps[T] = Generator[Attempt | AwaitResponse | AwaitAdmission | Pause | AwaitResolution | Receive, Any, T]

@@ -4,8 +4,6 @@ Both clients run their streams in daemon threads, with gRPC's blocking API. A ``
 event loop, and would leave pending tasks in it for as long as the client exists.
 """
 
-from __future__ import annotations
-
 import contextlib
 import itertools
 import math

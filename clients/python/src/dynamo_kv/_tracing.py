@@ -3,8 +3,6 @@
 Attribute names follow https://opentelemetry.io/docs/specs/semconv/database/database-spans/.
 """
 
-from __future__ import annotations
-
 from ._errors import Conflict, Error
 from ._found import Absent
 

@@ -1,7 +1,5 @@
 """The state machine of a watch: reconnects and deduplication, as steps that both clients execute."""
 
-from __future__ import annotations
-
 import logging
 import random
 from collections import Counter, deque

@@ -4,8 +4,6 @@ The setting ``DYNAMO_SESSIONS`` may hold arguments of ``Client``. The bucket sho
 default: a logout then also wins over a save on the other side of a network partition.
 """
 
-from __future__ import annotations
-
 import functools
 import re
 from typing import Any

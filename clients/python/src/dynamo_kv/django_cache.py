@@ -5,8 +5,6 @@
 of its own without a TTL, which it creates on first use.
 """
 
-from __future__ import annotations
-
 import contextlib
 import functools
 import itertools

@@ -9,8 +9,6 @@ During the test ``DYNAMO_ENDPOINT`` points to the cluster, so the code under tes
 nodes, use ``@pytest.mark.dynamo(nodes=3)``. All tests with the same node count share one cluster.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 import pytest

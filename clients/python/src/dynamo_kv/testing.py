@@ -6,8 +6,6 @@
 ...     ring.kill("node-1")
 """
 
-from __future__ import annotations
-
 import os
 import queue
 import re
