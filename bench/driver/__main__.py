@@ -1,14 +1,12 @@
 """Runs one case. The exit status is 1 if the case could not be completed, or if an operation failed."""
 
-from __future__ import annotations
-
 import os
 import platform
 import shutil
 import signal
 import sys
 from argparse import Namespace
-from datetime import datetime, timezone
+from datetime import UTC, datetime
 from types import FrameType
 
 from .flags import parse_flags
@@ -31,7 +29,7 @@ def _run(flags: Namespace) -> None:
         for language in flags.languages:
             build(language)
     metadata = {
-        "started": datetime.now(timezone.utc).isoformat(timespec="seconds"),
+        "started": datetime.now(UTC).isoformat(timespec="seconds"),
         "machine": {"platform": platform.platform(), "cores": len(os.sched_getaffinity(0))},
         "dynamo_local": shutil.which("dynamo-local"),
         "flags": {name: value for name, value in vars(flags).items() if name != "run"},

@@ -1,7 +1,5 @@
 """The background operations that the case `rebuild` measures."""
 
-from __future__ import annotations
-
 import shutil
 import signal
 import time

@@ -1,13 +1,12 @@
 """A temporary Cassandra cluster."""
 
-from __future__ import annotations
-
 import os
+import re
 import shutil
 import signal
 import time
 from collections import deque
-from contextlib import ExitStack
+from contextlib import ExitStack, suppress
 from pathlib import Path
 
 from .cluster import Node
@@ -20,6 +19,7 @@ PEERS = Path(script_of("peers")).parent
 LOG_TIMEOUT_S = 180
 STREAMING_TIMEOUT_S = 3600
 FAILURE_DETECTION_S = 25
+SYSTEM_JDKS = Path("/usr/lib/jvm")
 
 
 class Cassandra:
@@ -27,6 +27,7 @@ class Cassandra:
 
     def __init__(self, directory: Path, stack: ExitStack, size: int, *, is_synced: bool) -> None:
         self._directory = directory
+        self._java = _find_java_17()
         self._libraries = Path(output_of(str(PEERS / "install"), "cassandra").strip(), "lib")
         storage_port, cql_port = free_ports(2)
         sync = "commitlog_sync: batch" if is_synced else "commitlog_sync: periodic\ncommitlog_sync_period: 10s"
@@ -79,7 +80,7 @@ class Cassandra:
         template = (PEERS / "cassandra.yaml").read_text()
         configuration.write_text(template.format(host=host, folder=data, **self._settings))
         command = [
-            *("java", f"@{PEERS}/cassandra.options", f"-javaagent:{next(libraries.glob('jamm-*.jar'))}"),
+            *(self._java, f"@{PEERS}/cassandra.options", f"-javaagent:{next(libraries.glob('jamm-*.jar'))}"),
             f"-Dlogback.configurationFile={PEERS}/logback.xml",
             *(f"-Dcassandra.config={configuration.as_uri()}", f"-Dcassandra.storagedir={data}"),
             *options,
@@ -89,6 +90,25 @@ class Cassandra:
         # A graceful stop would flush data that is about to be deleted.
         stack.callback(os.kill, node.pid, signal.SIGKILL)
         return node
+
+
+def _find_java_17() -> str:
+    """Returns the `java` binary of a JDK 17, because Cassandra 5.0 does not start on later releases."""
+    if home := os.environ.get("CASSANDRA_JAVA_HOME"):
+        homes, problem = [Path(home)], f"CASSANDRA_JAVA_HOME ({home}) is not a JDK 17"
+    else:
+        homes, problem = sorted(SYSTEM_JDKS.glob("*")), f"there is none in PATH or {SYSTEM_JDKS}"
+        if default := shutil.which("java"):
+            homes.insert(0, Path(default).resolve().parent.parent)
+    for candidate in homes:
+        java = candidate / "bin" / "java"
+        with suppress(OSError):
+            if java.is_file() and re.search(r'(?m)^JAVA_VERSION="17\b', (candidate / "release").read_text()):
+                return str(java)
+    raise BenchError(
+        f"cannot start Cassandra 5.0: it needs a JDK 17, but {problem}; install one (on Debian 12: "
+        "`apt-get install openjdk-17-jre-headless`), or set CASSANDRA_JAVA_HOME to its directory"
+    )
 
 
 def _wait_for_log(node: Child, text: str, timeout_s: float = LOG_TIMEOUT_S) -> None:

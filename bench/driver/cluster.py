@@ -1,7 +1,5 @@
 """A temporary Dynamo cluster, controlled through the console of dynamo-local."""
 
-from __future__ import annotations
-
 import os
 import re
 import shlex

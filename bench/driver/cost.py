@@ -1,7 +1,5 @@
 """Measures the cost of an operation to the servers and to the client."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Sequence
 from dataclasses import dataclass, replace

@@ -1,7 +1,5 @@
 """A large data set, and the transfers that move it between Dynamo members."""
 
-from __future__ import annotations
-
 import signal
 import sys
 import tempfile

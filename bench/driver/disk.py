@@ -1,7 +1,5 @@
 """Slows down the disks of unmodified nodes, by preloading disk.c."""
 
-from __future__ import annotations
-
 import os
 import time
 from pathlib import Path

@@ -1,7 +1,5 @@
 """A temporary etcd cluster of three members."""
 
-from __future__ import annotations
-
 import http.client
 import os
 import tempfile
@@ -69,5 +67,5 @@ def _is_healthy(port: int) -> bool:
         with closing(http.client.HTTPConnection(HOST, port, timeout=5)) as connection:
             connection.request("GET", "/health")
             return connection.getresponse().status == http.client.OK
-    except (OSError, http.client.HTTPException):
+    except OSError, http.client.HTTPException:
         return False

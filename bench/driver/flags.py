@@ -1,14 +1,11 @@
 """The command line."""
 
-from __future__ import annotations
-
 import math
 import os
 from argparse import ArgumentDefaultsHelpFormatter, ArgumentParser, ArgumentTypeError, Namespace
 from collections.abc import Callable, Sequence
 from pathlib import Path
 from types import ModuleType
-from typing import TypeVar
 
 from . import etcd
 from .background import KINDS
@@ -16,8 +13,6 @@ from .cases import clients, etcd_conditional, faults, large_members, load_curve,
 from .cases.large_members import STEPS
 from .load import LANGUAGES, OPERATIONS
 from .testbed import DURABILITIES, WORKLOADS
-
-T = TypeVar("T")
 
 # Each YCSB case's module, workloads, and defaults that differ from those of `_add_ycsb_flags`.
 YCSB_CASES: dict[str, tuple[ModuleType, str, dict[str, object]]] = {
@@ -244,7 +239,7 @@ def _seconds(text: str) -> float:
     raise ArgumentTypeError(f"{text!r} is not a positive number of seconds")
 
 
-def _list_of(parse_item: Callable[[str], T]) -> Callable[[str], list[T]]:
+def _list_of[T](parse_item: Callable[[str], T]) -> Callable[[str], list[T]]:
     return lambda text: list(dict.fromkeys(map(parse_item, text.split(","))))
 
 

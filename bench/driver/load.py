@@ -1,7 +1,5 @@
 """The load programs, and the jobs that they run."""
 
-from __future__ import annotations
-
 import json
 import os
 import sys
@@ -59,7 +57,7 @@ def parse_result(line: str, job: Job) -> Result:
         fields = json.loads(line)
         result = Result(fields["seconds"], fields["failed"], fields["first_error"], fields["latencies_us"])
         reported = result.succeeded + result.failed
-    except (ValueError, KeyError, TypeError, AttributeError):
+    except ValueError, KeyError, TypeError, AttributeError:
         raise ValueError(f"not a result: {line[:200]!r}") from None
     if job.count and reported != job.count:
         raise ValueError(f"the result has {reported} operations, but the job had {job.count}")

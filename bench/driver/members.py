@@ -1,7 +1,5 @@
 """Dynamo nodes that the driver runs itself, so that it can add and wipe members and limit their memory."""
 
-from __future__ import annotations
-
 import json
 import os
 import shutil

@@ -1,7 +1,5 @@
 """Plots CPU time and latency against load, from the JSON of the case `load`."""
 
-from __future__ import annotations
-
 import json
 import sys
 from collections.abc import Mapping, Sequence

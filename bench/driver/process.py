@@ -1,7 +1,5 @@
 """Child processes that exchange lines of text with the driver."""
 
-from __future__ import annotations
-
 import os
 import queue
 import subprocess

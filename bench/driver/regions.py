@@ -1,7 +1,5 @@
 """The files that link clusters of `Members` as regions."""
 
-from __future__ import annotations
-
 import json
 import shutil
 from pathlib import Path

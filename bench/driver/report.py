@@ -1,7 +1,5 @@
 """Prints Markdown tables row by row, and saves them with the JSON of the measurements."""
 
-from __future__ import annotations
-
 import json
 import sys
 from collections.abc import Mapping, Sequence

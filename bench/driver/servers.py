@@ -1,7 +1,5 @@
 """The parts that all compared systems share."""
 
-from __future__ import annotations
-
 import socket
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """A system that holds a YCSB data set, and its load program."""
 
-from __future__ import annotations
-
 import itertools
 import sys
 import tempfile

@@ -1,7 +1,5 @@
 """The TCP payload that processes exchange on loopback, from the output of `ss`."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Collection, Mapping
 from dataclasses import dataclass

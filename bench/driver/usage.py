@@ -1,7 +1,5 @@
 """CPU time, context switches, memory and disk use, as Linux reports them."""
 
-from __future__ import annotations
-
 import os
 import re
 import time

@@ -1,7 +1,5 @@
 """Generates load with the asyncio client. Reads one JSON job per line, and prints one JSON result per job."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import json

@@ -1,7 +1,5 @@
 """CPU time per operation, by client library and cluster size."""
 
-from __future__ import annotations
-
 from argparse import Namespace
 from collections import defaultdict
 from contextlib import ExitStack

@@ -1,7 +1,5 @@
 """Conditional writes and locks from Go, against three nodes and against three members of etcd."""
 
-from __future__ import annotations
-
 from argparse import Namespace
 from collections import defaultdict
 from collections.abc import Sequence

@@ -1,7 +1,5 @@
 """Latency at a fixed rate, while one node after another fails."""
 
-from __future__ import annotations
-
 import tempfile
 import time
 from argparse import Namespace

@@ -1,7 +1,5 @@
 """The operations whose cost can grow with a member's data, at a large size and at a tenth of it."""
 
-from __future__ import annotations
-
 import itertools
 import signal
 import subprocess

@@ -1,7 +1,5 @@
 """CPU time and latency from light to full load, beside the floor, etcd and Cassandra."""
 
-from __future__ import annotations
-
 import sys
 import tempfile
 import time

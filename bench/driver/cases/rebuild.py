@@ -1,7 +1,5 @@
 """The speed of a replacement and other bulk work, with and without client load, compared with `cp` and Cassandra."""
 
-from __future__ import annotations
-
 import itertools
 import tempfile
 from argparse import Namespace

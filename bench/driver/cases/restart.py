@@ -1,7 +1,5 @@
 """Memory use, and the time from SIGKILL of a server to its first quorum read."""
 
-from __future__ import annotations
-
 from argparse import Namespace
 from contextlib import ExitStack
 

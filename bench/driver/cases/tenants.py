@@ -1,7 +1,5 @@
 """Latency of a light workload beside a bulk load in another bucket, with and without fair sharing."""
 
-from __future__ import annotations
-
 import os
 import time
 from argparse import Namespace

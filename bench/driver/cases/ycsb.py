@@ -1,7 +1,5 @@
 """YCSB's workloads on a large data set, including flushes and compactions."""
 
-from __future__ import annotations
-
 from argparse import Namespace
 from collections.abc import Mapping, Sequence
 from contextlib import ExitStack

@@ -1,14 +1,11 @@
 """Bytes that cross zones per operation, with and without the client's zone."""
 
-from __future__ import annotations
-
 import time
 from argparse import Namespace
 from collections.abc import Callable, Mapping
 from dataclasses import asdict, replace
 from functools import partial
 from itertools import product
-from typing import TypeVar
 
 from ..cluster import start_cluster
 from ..load import Job, start_program
@@ -17,7 +14,6 @@ from ..report import Report
 from ..traffic import SS_COMMAND, Traffic, parse_flows, per_operation, traffic_between
 
 ATTEMPTS = 5
-T = TypeVar("T")
 
 
 def run(flags: Namespace, report: Report) -> None:
@@ -61,7 +57,7 @@ def run(flags: Namespace, report: Report) -> None:
                     report.count_failures(language, result.failed, result.first_error)
 
 
-def _measure(action: Callable[[], T], zones: Mapping[int, str], client: int | None) -> tuple[T, Traffic, float]:
+def _measure[T](action: Callable[[], T], zones: Mapping[int, str], client: int | None) -> tuple[T, Traffic, float]:
     """Returns the action's result, traffic and duration. Repeats the action if a connection closes during it."""
     for _ in range(ATTEMPTS):
         before, start = parse_flows(output_of(*SS_COMMAND), zones), time.monotonic()
