@@ -127,7 +127,7 @@ export async function deleteMany(operation: Operation, entries: Entry[]): Promis
 async function batchGet(operation: Operation, chunk: Entry[]): Promise<Map<Entry, GetResponse>> {
   const { bucket, quorum } = operation.settings;
   const responses = new Map<Entry, GetResponse>();
-  for (let pending = chunk; pending.length > 0; ) {
+  for (let pending = chunk; pending.length > 0;) {
     const countBefore = pending.length;
     await operation.retry(async (channel, call) => {
       // The default response size limit applies, so that each response arrives in time over a slow connection.

@@ -157,7 +157,7 @@ function isLive(found: Found): boolean {
 }
 
 function isValidId(id: unknown): boolean {
-  return typeof id === "string" && id !== "" && Buffer.byteLength(id) <= ID_BYTES_MAX && !/\p{Surrogate}/u.test(id);
+  return typeof id === "string" && id !== "" && Buffer.byteLength(id) <= ID_BYTES_MAX && id.isWellFormed();
 }
 
 /** Calls the callback outside the promise chain, so that its exceptions are not turned into rejections. */

@@ -68,7 +68,7 @@ export class Lease {
 
   /** Creates or renews the lease, and returns the write's fencing token. Throws `Conflict` if it is not ours. */
   async write(signal?: AbortSignal): Promise<number> {
-    for (const options = { ttlMs: this.ttlMs, signal }; ; ) {
+    for (const options = { ttlMs: this.ttlMs, signal }; ;) {
       const startedAt = clock.now();
       try {
         this.#own = await (this.#own
@@ -144,9 +144,8 @@ class Waiter {
     const boundMs = Math.min(Math.max(this.#raceFactor * (now - triedAt), RACE_PAUSE_MIN_MS), RACE_PAUSE_MAX_MS);
     const pauseMs = isRace ? Math.random() * boundMs : this.pollMs;
     if (isRace) this.#raceFactor = Math.min(2 * this.#raceFactor, RACE_FACTOR_MAX);
-    const free = new Promise<void>((resolve) => {
-      this.#onFree = resolve;
-    });
+    const { promise: free, resolve } = Promise.withResolvers<void>();
+    this.#onFree = resolve;
     await wait(Math.min(pauseMs, this.deadline - now), signal, isRace ? undefined : free);
     // A timer can fire slightly early, so the clock alone does not show that it was the deadline's.
     return clock.now() < this.deadline && (now + pauseMs < this.deadline || (!isRace && this.#isFree));

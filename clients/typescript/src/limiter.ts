@@ -49,10 +49,8 @@ export class ConcurrencyLimiter {
       this.#inFlight++;
       return true;
     }
-    const waiter: Waiter = {};
-    const admission = new Promise<void>((resolve) => {
-      waiter.admit = resolve;
-    });
+    const { promise: admission, resolve: admit } = Promise.withResolvers<void>();
+    const waiter: Waiter = { admit };
     if (!this.#first || !this.#last) this.#first = this.#last = waiter;
     else if (hasPriority) this.#first = Object.assign(waiter, { next: this.#first });
     else this.#last = this.#last.next = waiter;

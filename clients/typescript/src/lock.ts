@@ -85,7 +85,7 @@ class Keeper {
   async #renew(): Promise<void> {
     const { lease } = this;
     const { signal } = this.#renewals;
-    for (let hasFailed = false; !signal.aborted; ) {
+    for (let hasFailed = false; !signal.aborted;) {
       await wait(hasFailed ? RENEWAL_PAUSE_MS : lease.writtenAt + lease.ttlMs / 5 - clock.now(), signal);
       try {
         await lease.write(signal);

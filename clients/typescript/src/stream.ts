@@ -232,7 +232,7 @@ export class ServeStream {
     const since = clock.now();
     clearTimeout(this.#blockedTimer);
     this.#blockedTimer = setTimeout(() => {
-      if ([...this.#pending.values()].some((pending) => !pending.isAbandoned)) return;
+      if (this.#pending.values().some((pending) => !pending.isAbandoned)) return;
       if (!this.isSilentSince(since)) return;
       this.#end();
       this.destroy();

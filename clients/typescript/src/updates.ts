@@ -51,7 +51,7 @@ export async function updateAtomic(
   expiry: Expiry,
 ): Promise<Found> {
   const backoff = new ConflictBackoff(operation.settings.timeoutMs);
-  for (let current = await getLinearizable(operation); ; ) {
+  for (let current = await getLinearizable(operation); ;) {
     rejectCrdt(operation, current);
     const value = valueIn(await change(foundOut(operation.settings.bucket, operation.key, current)));
     operation.restartTimeout();
@@ -167,7 +167,7 @@ async function mergeSiblings(operation: Operation, first: GetResponse, plan: Pla
 
 async function compareAndSwap(operation: Operation, first: GetResponse, plan: Plan): Promise<Found> {
   const backoff = new ConflictBackoff(operation.settings.timeoutMs);
-  for (let current = first; ; ) {
+  for (let current = first; ;) {
     const fields = await plan(current);
     try {
       return await putIf(operation, ifUnchanged(current, fields));

@@ -44,7 +44,7 @@ class Follower {
     const { nodes, router, closing } = this.settings.shared;
     const operation = this.#operation(this.target.value);
     if (closing.signal.aborted) throw new Invalid("the client is closed", operation.details());
-    for (let attempts = 0; !this.signal.aborted; ) {
+    for (let attempts = 0; !this.signal.aborted;) {
       const headers = operation.headers();
       const { attemptTimeoutMs } = this.settings;
       router.onAttempt(headers.authorization, attemptTimeoutMs);

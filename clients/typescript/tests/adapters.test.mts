@@ -11,9 +11,9 @@ import { KeyvDynamo } from "dynamo-kv/keyv";
 import { Ring } from "dynamo-kv/testing";
 import express from "express";
 import session, { type SessionData, type SessionOptions } from "express-session";
-import { Keyv } from "keyv";
-import { Keyv as Keyv6 } from "keyv6";
-import { all, assertTtl, HOUR_MS, LONG_TIMEOUTS, numbers, until } from "./helpers.mjs";
+import { Keyv as Keyv6 } from "keyv";
+import { Keyv as Keyv5 } from "keyv5";
+import { assertTtl, HOUR_MS, LONG_TIMEOUTS, numbers, until } from "./helpers.mjs";
 
 declare module "express-session" {
   interface SessionData {
@@ -68,7 +68,8 @@ async function serve(t: TestContext, options: Partial<SessionOptions> = {}) {
     assert.deepEqual(errors, []);
     return body;
   };
-  const stored = async () => client.get((await all(client.keys()))[0] ?? assert.fail("no session is stored"));
+  const stored = async () =>
+    client.get((await Array.fromAsync(client.keys()))[0] ?? assert.fail("no session is stored"));
   return { client, store, events, visit, stored };
 }
 
@@ -100,7 +101,7 @@ for (const [action, query, options] of [
     await visit("/logout");
     events.emit("release");
     assert.equal(await overlapping, "alice");
-    assert.deepEqual([await visit(), await all(client.keys())], ["anonymous", []]);
+    assert.deepEqual([await visit(), await Array.fromAsync(client.keys())], ["anonymous", []]);
   });
 }
 
@@ -125,7 +126,7 @@ test("the second save of a new session does not revive it", async (t) => {
   await promisify(store.clear).call(store);
   events.emit("release");
   await login;
-  assert.deepEqual(await all(client.keys()), []);
+  assert.deepEqual(await Array.fromAsync(client.keys()), []);
 });
 
 test("the TTL follows the cookie, and a request renews it", async (t) => {
@@ -183,7 +184,7 @@ test("all, length and clear cover only live sessions with the store's prefix", a
   );
   assert.equal(await promisify(store.length).call(store), 120);
   await promisify(store.clear).call(store);
-  assert.deepEqual(await all(client.keys()), ["other"]);
+  assert.deepEqual(await Array.fromAsync(client.keys()), ["other"]);
 });
 
 test("a malformed session id is no session, but an outage is an error", async () => {
@@ -202,7 +203,7 @@ test("a malformed session id is no session, but an outage is an error", async ()
 
 test("Keyv: setMany applies each entry's TTL on the server", async () => {
   const client = await lwwClient();
-  const keyv = new Keyv({ store: new KeyvDynamo(client), throwOnErrors: true });
+  const keyv = new Keyv5({ store: new KeyvDynamo(client), throwOnErrors: true });
   await keyv.set("expired", 0);
   const entries = [
     { key: "b", value: 0 },
@@ -212,7 +213,7 @@ test("Keyv: setMany applies each entry's TTL on the server", async () => {
     { key: "expired", value: 3, ttl: -1 },
   ];
   assert.deepEqual(await keyv.setMany(entries), Array(5).fill(true));
-  assert.deepEqual((await all(client.keys())).sort(), ["keyv/keyv:a", "keyv/keyv:b"]);
+  assert.deepEqual((await Array.fromAsync(client.keys())).sort(), ["keyv/keyv:a", "keyv/keyv:b"]);
   assert.deepEqual(await keyv.get(["a", "b", "a", "expired"]), [1, 2, 1, undefined]);
   assertTtl(await client.get("keyv/keyv:a"), HOUR_MS);
   assert.equal((await client.get("keyv/keyv:b")).expiresAt, undefined);
@@ -221,7 +222,7 @@ test("Keyv: setMany applies each entry's TTL on the server", async () => {
 test("Keyv: clear covers exactly one namespace, also without key prefixes", async () => {
   const client = await lwwClient();
   const open = (namespace: string, useKeyPrefix: boolean) =>
-    new Keyv({ store: new KeyvDynamo(client), namespace, useKeyPrefix, throwOnErrors: true });
+    new Keyv5({ store: new KeyvDynamo(client), namespace, useKeyPrefix, throwOnErrors: true });
   const caches = [open("a", true), open("b", false), open("a:b", true), open("b/c", false)];
   for (const cache of caches) await cache.set("key", 1);
   for (const cache of caches.slice(0, 2)) await cache.clear();
@@ -230,8 +231,8 @@ test("Keyv: clear covers exactly one namespace, also without key prefixes", asyn
 
 test("Keyv: clear rejects if two namespaces share an adapter", async () => {
   const store = new KeyvDynamo(await lwwClient());
-  const a = new Keyv({ store, namespace: "a", throwOnErrors: true });
-  const b = new Keyv({ store, namespace: "b", throwOnErrors: true });
+  const a = new Keyv5({ store, namespace: "a", throwOnErrors: true });
+  const b = new Keyv5({ store, namespace: "b", throwOnErrors: true });
   await b.set("key", 1);
   await assert.rejects(a.clear(), /different namespaces share this adapter/);
   assert.equal(await b.get("key"), 1);
@@ -239,9 +240,9 @@ test("Keyv: clear rejects if two namespaces share an adapter", async () => {
 
 test("Keyv: clear works after a rename, and if one namespace shares an adapter", async () => {
   const store = new KeyvDynamo(await lwwClient());
-  const renamed = new Keyv({ store, throwOnErrors: true });
+  const renamed = new Keyv5({ store, throwOnErrors: true });
   renamed.namespace = "a";
-  const other = new Keyv({ store, namespace: "a", throwOnErrors: true });
+  const other = new Keyv5({ store, namespace: "a", throwOnErrors: true });
   await other.set("key", 1);
   await renamed.clear();
   assert.equal(await other.get("key"), undefined);
@@ -250,12 +251,12 @@ test("Keyv: clear works after a rename, and if one namespace shares an adapter",
 test("Keyv: binary values round-trip, and a binary serializer is rejected", async () => {
   const client = await lwwClient();
   const bytes = Buffer.from(numbers(256).map(Number));
-  for (const keyv of [new Keyv(new KeyvDynamo(client)), new Keyv6(new KeyvDynamo(client))]) {
+  for (const keyv of [new Keyv5(new KeyvDynamo(client)), new Keyv6(new KeyvDynamo(client))]) {
     await keyv.set("bytes", bytes);
-    assert.deepEqual(await (keyv as Keyv).get("bytes"), bytes);
+    assert.deepEqual(await (keyv as Keyv5).get("bytes"), bytes);
   }
   const serialize = (data: unknown) => v8.serialize(data) as unknown as string;
-  const binary = new Keyv({ store: new KeyvDynamo(client), serialize, throwOnErrors: true });
+  const binary = new Keyv5({ store: new KeyvDynamo(client), serialize, throwOnErrors: true });
   await assert.rejects(binary.set("a", 1), /encode it as base64/);
   await assert.rejects(binary.setMany([{ key: "a", value: 1 }]), /encode it as base64/);
   await assert.rejects(new KeyvDynamo(client).set("a", "\ud800"), /encode it as base64/);
@@ -264,7 +265,7 @@ test("Keyv: binary values round-trip, and a binary serializer is rejected", asyn
 test("Keyv 5: a failed has is a miss without throwOnErrors", async () => {
   const client = await lwwClient();
   await client.close();
-  assert.equal(await new Keyv(new KeyvDynamo(client)).has("a"), false);
+  assert.equal(await new Keyv5(new KeyvDynamo(client)).has("a"), false);
 });
 
 test("Keyv 6: iterator and clear cover exactly one namespace", async () => {
@@ -273,7 +274,7 @@ test("Keyv 6: iterator and clear cover exactly one namespace", async () => {
   const caches = [open({}), open({ namespace: "a" }), open({ namespace: "a::b" }), open({ namespace: "b" })];
   for (const [index, cache] of caches.entries()) await cache.set("key", index);
   for (const [index, cache] of caches.slice(0, 2).entries()) {
-    assert.deepEqual(await all(cache.iterator()), [["key", index]]);
+    assert.deepEqual(await Array.fromAsync(cache.iterator()), [["key", index]]);
     await cache.clear();
   }
   assert.deepEqual(await Promise.all(caches.map((cache) => cache.get("key"))), [undefined, undefined, 2, 3]);

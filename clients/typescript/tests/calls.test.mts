@@ -3,7 +3,7 @@
 import assert from "node:assert/strict";
 import dns from "node:dns/promises";
 import { getEventListeners, once } from "node:events";
-import { createServer } from "node:http2";
+import { createServer, type ServerHttp2Stream } from "node:http2";
 import type { AddressInfo } from "node:net";
 import { after, test } from "node:test";
 import { trace } from "@opentelemetry/api";
@@ -11,7 +11,7 @@ import { BasicTracerProvider, InMemorySpanExporter, SimpleSpanProcessor } from "
 import { Client, Conflict, type DynamoError } from "dynamo-kv";
 import { Ring } from "dynamo-kv/testing";
 import { clock } from "../dist/clock.js";
-import { all, failureOf, forward, forwardThree, HOUR_MS, LONG_TIMEOUTS, numbers, until } from "./helpers.mjs";
+import { failureOf, forward, forwardThree, HOUR_MS, LONG_TIMEOUTS, numbers, until } from "./helpers.mjs";
 
 const ring = await Ring.start();
 after(() => ring.stop());
@@ -48,9 +48,9 @@ test("getMany and keys handle many keys, including binary ones", async () => {
     Array.from(found.values(), (one) => one.text()),
     [...names, undefined],
   );
-  assert.deepEqual((await all(kv.keys("cart:"))).sort(), names.slice(0, 250).sort());
+  assert.deepEqual((await Array.fromAsync(kv.keys("cart:"))).sort(), names.slice(0, 250).sort());
   await kv.put(Uint8Array.of(0xff, 0x61, 0xc3, 0xa4), "odd");
-  const [odd = "", ...others] = (await all(kv.keys())).filter((name) => !names.includes(name));
+  const [odd = "", ...others] = (await Array.fromAsync(kv.keys())).filter((name) => !names.includes(name));
   assert.deepEqual([(await kv.get(odd)).text(), others], ["odd", []]);
   await assert.rejects(kv.get("\ud800"), { name: "Invalid" });
 });
@@ -122,7 +122,7 @@ test("misuse from untyped JavaScript is rejected", async () => {
   for (const endpoint of [",", "a", "a:0", "a:65536", "::1:7700", "a:1/b", "ftp://a:1", "http://a:1,https://b:1"]) {
     assert.throws(() => new Client({ endpoint }), { name: "Invalid" }, endpoint);
   }
-  assert.deepEqual(await all(kv.keys()), []);
+  assert.deepEqual(await Array.fromAsync(kv.keys()), []);
 });
 
 test("with a frozen node, a signal aborts the call, the client reconnects, and a retry counts once", async (t) => {
@@ -165,7 +165,9 @@ test("a retry after the window is rejected", async (t) => {
   await kv.ensureBucket("counter");
   // A server that fails each request with a permanent error whose outcome is unknown.
   const failure = { "content-type": "application/grpc", "grpc-status": 13, "dynamo-reason": "STORAGE" };
-  const server = createServer().on("stream", (stream) => stream.respond(failure, { endStream: true }));
+  const server = createServer().on("stream", (stream: ServerHttp2Stream) =>
+    stream.respond(failure, { endStream: true }),
+  );
   await once(server.listen(0, "127.0.0.1"), "listening");
   t.after(() => server.close());
   await using failing = new Client({

@@ -2,7 +2,7 @@
 
 import assert from "node:assert/strict";
 import { once } from "node:events";
-import { createServer } from "node:http2";
+import { createServer, type ServerHttp2Stream } from "node:http2";
 import type { AddressInfo } from "node:net";
 import { test } from "node:test";
 import { Channel } from "../dist/channel.js";
@@ -13,7 +13,7 @@ test("reconnections cause no warning of a listener leak", async (t) => {
   let connections = 0;
   const server = createServer()
     .on("session", () => connections++)
-    .on("stream", (stream) => {
+    .on("stream", (stream: ServerHttp2Stream) => {
       stream.respond({ ":status": 200, "grpc-status": 14 }, { endStream: true });
       stream.session?.close();
     });

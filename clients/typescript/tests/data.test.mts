@@ -4,7 +4,7 @@ import assert from "node:assert/strict";
 import { after, test } from "node:test";
 import type { Client, Policy } from "dynamo-kv";
 import { Ring } from "dynamo-kv/testing";
-import { all, assertTtl, failureOf, HOUR_MS, LONG_TIMEOUTS, numbers } from "./helpers.mjs";
+import { assertTtl, failureOf, HOUR_MS, LONG_TIMEOUTS, numbers } from "./helpers.mjs";
 
 const ring = await Ring.start({ partitions: 8 });
 after(() => ring.stop());
@@ -28,7 +28,7 @@ test("putMany replaces values and deleteMany deletes them, across chunks", async
     assertTtl(found, HOUR_MS);
   }
   await kv.deleteMany([...numbers(250), "absent", "7"]);
-  assert.deepEqual(await all(kv.keys()), ["kept"]);
+  assert.deepEqual(await Array.fromAsync(kv.keys()), ["kept"]);
 });
 
 test("batch writes validate all arguments first, and report the key that failed", async () => {
@@ -39,7 +39,7 @@ test("batch writes validate all arguments first, and report the key that failed"
     await assert.rejects(kv.putMany(items as never), TypeError);
   }
   for (const keys of ["ab", 5, kv.keys()]) await assert.rejects(kv.deleteMany(keys as never), TypeError);
-  assert.deepEqual(await all(kv.keys()), []);
+  assert.deepEqual(await Array.fromAsync(kv.keys()), []);
   const error = { name: "Invalid", operation: "put_many", key: "large", outcome: "unknown" };
   await assert.rejects(kv.putMany({ small: "x", large: new Uint8Array(1_100_000) }), error);
 });

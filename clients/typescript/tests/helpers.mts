@@ -64,12 +64,6 @@ export async function failureOf(
   }
 }
 
-export async function all<T>(items: AsyncIterable<T>): Promise<T[]> {
-  const list = [];
-  for await (const item of items) list.push(item);
-  return list;
-}
-
 export function tempDirectory(t: TestContext): string {
   const path = mkdtempSync(join(tmpdir(), "dynamo-kv-"));
   t.after(() => rmSync(path, { recursive: true }));

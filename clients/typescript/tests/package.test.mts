@@ -27,7 +27,7 @@ test("the README's examples compile and run, also in parallel and during faults"
   assert.deepEqual(names.sort(), [...withPeers, ...standalone].sort());
 
   // The main entry point needs neither Node's types nor the optional peer dependencies.
-  const tsc = "tsc --strict --exactOptionalPropertyTypes --noUncheckedIndexedAccess --module nodenext --target es2022";
+  const tsc = "tsc --strict --exactOptionalPropertyTypes --noUncheckedIndexedAccess --module nodenext --target es2025";
   await run([...tsc.split(" "), ...standalone], project);
   await run([process.execPath, "--input-type=module", "--eval", 'import "dynamo-kv"'], project);
   mkdirSync(join(project, "node_modules/@types"), { recursive: true });
@@ -38,13 +38,11 @@ test("the README's examples compile and run, also in parallel and during faults"
   const types = ["--typeRoots", join(modules, "@types"), "--types", "node", "--skipLibCheck"];
   await run([...tsc.split(" "), ...types, ...withPeers], project);
 
-  // Jest and Node.js before 20.19 cannot require an ES module. Both module systems must get the same classes.
-  const flag = "--no-experimental-require-module";
+  // Jest cannot require an ES module. Both module systems must get the same classes.
   const program = `
     for (const entry of ["/testing", "/keyv", "/express-session"]) require("dynamo-kv" + entry);
     import("dynamo-kv").then(({ Client }) => require("node:assert").equal(Client, require("dynamo-kv").Client));`;
-  const flags = process.allowedNodeEnvironmentFlags.has(flag) ? [flag] : [];
-  await run([process.execPath, ...flags, "--eval", program], project);
+  await run([process.execPath, "--no-require-module", "--eval", program], project);
 
   copyFileSync("build/recipes.mjs", join(project, "recipes.js"));
   const { stdout, stderr } = await run([process.execPath, "recipes.js"], project);

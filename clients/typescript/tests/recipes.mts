@@ -164,7 +164,7 @@ async function repeatChecks(): Promise<void> {
 }
 
 async function awaitFullRound(): Promise<void> {
-  for (const target = rounds + 2; rounds < target; ) await sleep(10);
+  for (const target = rounds + 2; rounds < target;) await sleep(10);
 }
 
 const restart = (node: string) => ring.shutDown(node).then(() => ring.restart(node));

@@ -5,7 +5,7 @@ import { getEventListeners } from "node:events";
 import { after, test } from "node:test";
 import { type Change, Client, type Watch } from "dynamo-kv";
 import { Ring } from "dynamo-kv/testing";
-import { all, forward, LONG_TIMEOUTS, until } from "./helpers.mjs";
+import { forward, LONG_TIMEOUTS, until } from "./helpers.mjs";
 
 const ring = await Ring.start();
 after(() => ring.stop());
@@ -49,7 +49,7 @@ test("a waiting watch ends when its signal aborts, it is closed, or its client i
   const { signal } = new AbortController();
   const [aborted, closed, left] = [kv.watch("a", { signal: stop.signal }), kv.watch("a", { signal }), kv.watch("a")];
   for (const watch of [aborted, closed, left]) await watch.next();
-  const remaining = [all(aborted), all(closed), all(left)] as const;
+  const remaining = [Array.fromAsync(aborted), Array.fromAsync(closed), Array.fromAsync(left)] as const;
   await until(() => left.alive.followed === 1);
   stop.abort(new Error("enough"));
   await assert.rejects(remaining[0], /enough/);
