@@ -94,9 +94,7 @@ func runJob(job job, bucket target) result {
 	var started atomic.Int64
 	start := time.Now()
 	for range job.Concurrency {
-		workers.Add(1)
-		go func() {
-			defer workers.Done()
+		workers.Go(func() {
 			for i := int(started.Add(1) - 1); i < job.Count; i = int(started.Add(1) - 1) {
 				due := time.Now()
 				if job.Rate > 0 {
@@ -118,7 +116,7 @@ func runJob(job job, bucket target) result {
 				}
 				mu.Unlock()
 			}
-		}()
+		})
 	}
 	workers.Wait()
 	total.Seconds = time.Since(start).Seconds()

@@ -120,8 +120,8 @@ func (b *batchRead) record(o *operation, results []*pb.GetResult) (retryable *fa
 
 // withKey returns a copy of an *Error that names the key. Other errors are returned unchanged.
 func withKey(err error, key string) error {
-	var failed *Error
-	if !errors.As(err, &failed) {
+	failed, ok := errors.AsType[*Error](err)
+	if !ok {
 		return err
 	}
 	clone := *failed

@@ -68,7 +68,7 @@ func (o *operation) writeChunks(keys []string, writeChunk func(keys []string) er
 		o.restartTimeout()
 		if err := writeChunk(chunk); err != nil {
 			// Partial describes the replicas of one key, and would be misleading for the call as a whole.
-			if failed := (*Error)(nil); errors.As(err, &failed) && failed.Outcome == Partial {
+			if failed, ok := errors.AsType[*Error](err); ok && failed.Outcome == Partial {
 				failed.Outcome = Unknown
 			}
 			return err

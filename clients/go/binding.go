@@ -232,14 +232,12 @@ func (b *binding) identifyAll(targets []surveyTarget) []string {
 	reports := make([]string, len(targets))
 	var requests sync.WaitGroup
 	for i, target := range targets {
-		requests.Add(1)
-		go func() {
-			defer requests.Done()
+		requests.Go(func() {
 			if conn, err := dial(target.endpoint, target.address, b.router.nodes.currentIdentity()); err == nil {
 				reports[i] = b.identify(conn)
 				_ = conn.Close()
 			}
-		}()
+		})
 	}
 	requests.Wait()
 	return reports

@@ -16,11 +16,7 @@ import (
 func inParallel(count int, run func()) {
 	var group sync.WaitGroup
 	for range count {
-		group.Add(1)
-		go func() {
-			defer group.Done()
-			run()
-		}()
+		group.Go(run)
 	}
 	group.Wait()
 }

@@ -103,8 +103,8 @@ func (l *lease) release(ctx context.Context) error {
 // adoptConflict reports whether err is a conflict, and if so records the key's state. That state has this owner's ID
 // after a write whose response was lost.
 func (l *lease) adoptConflict(err error) bool {
-	var failed *Error
-	if !errors.As(err, &failed) || failed.Kind != ErrConflict {
+	failed, ok := errors.AsType[*Error](err)
+	if !ok || failed.Kind != ErrConflict {
 		return false
 	}
 	l.last = failed.Current

@@ -34,9 +34,7 @@ func TestLimiterAdaptsToNodeCapacity(t *testing.T) {
 	}
 	var group sync.WaitGroup
 	for range callers {
-		group.Add(1)
-		go func() {
-			defer group.Done()
+		group.Go(func() {
 			for served := 0; served < calls; {
 				if !limiter.acquire(context.Background(), false) {
 					t.Error("not admitted")
@@ -50,7 +48,7 @@ func TestLimiterAdaptsToNodeCapacity(t *testing.T) {
 					time.Sleep(time.Millisecond)
 				}
 			}
-		}()
+		})
 	}
 	group.Wait()
 	// Without the limiter, nine of ten would be rejected.

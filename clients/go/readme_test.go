@@ -19,12 +19,12 @@ import (
 // The module that the examples are built in. Only the tracing example needs OpenTelemetry.
 const examplesModule = `module examples
 
-go 1.23.0
+go 1.27.0
 
 require (
 	dynamo.rs/kv v0.0.0
-	go.opentelemetry.io/otel v1.37.0
-	go.opentelemetry.io/otel/trace v1.37.0
+	go.opentelemetry.io/otel v1.48.0
+	go.opentelemetry.io/otel/trace v1.48.0
 )
 
 replace dynamo.rs/kv => %q
@@ -50,7 +50,7 @@ func extractExamples(t *testing.T, dir string) (names []string) {
 	write := func(path, content string) { check(t, os.WriteFile(filepath.Join(dir, path), []byte(content), 0o600)) }
 	write("go.mod", fmt.Sprintf(examplesModule, must[string](t)(os.Getwd())))
 	write("go.sum", read("go.sum"))
-	for _, section := range strings.Split(read("README.md"), "\n## ") {
+	for section := range strings.SplitSeq(read("README.md"), "\n## ") {
 		heading, _, _ := strings.Cut(section, "\n")
 		name := strings.ReplaceAll(strings.ToLower(strings.Trim(heading, "# ")), " ", "-")
 		for _, block := range regexp.MustCompile("(?s)```go\n(.*?)```").FindAllStringSubmatch(section, -1) {

@@ -41,9 +41,7 @@ func startLoad(t *testing.T, c *kv.Client, workers int) *load {
 	l := new(load)
 	t.Cleanup(l.end)
 	for worker := range workers {
-		l.group.Add(1)
-		go func() {
-			defer l.group.Done()
+		l.group.Go(func() {
 			key := fmt.Sprint("load", worker)
 			for i := 0; !l.isStopping.Load(); i++ {
 				_, err := c.Get(context.Background(), key)
@@ -57,7 +55,7 @@ func startLoad(t *testing.T, c *kv.Client, workers int) *load {
 					l.mu.Unlock()
 				}
 			}
-		}()
+		})
 	}
 	return l
 }

@@ -65,7 +65,7 @@ func TestInconsistentRingsAreRejected(t *testing.T) {
 func TestSelectionOrder(t *testing.T) {
 	var candidates []candidate
 	for _, c := range []candidate{{isOverdue: true}, {isOverdue: true, isInZone: true}, {}, {isInZone: true}, {}} {
-		c.member = &member{memberID: memberID{id: string(rune('a' + len(candidates)))}}
+		c.member = &member{id: string(rune('a' + len(candidates)))}
 		candidates = append(candidates, c)
 	}
 	for prefersZone, want := range map[bool]string{true: "dceba", false: "cdeab"} {

@@ -20,9 +20,9 @@ func errorForTrace(err error) error {
 	if err == nil {
 		return nil
 	}
-	var failed *Error
+	failed, ok := errors.AsType[*Error](err)
 	switch {
-	case !errors.As(err, &failed):
+	case !ok:
 		// The error comes from the caller's function.
 		return &redactedError{fmt.Sprintf("%T", err), err}
 	case failed.Kind == ErrConflict && failed.Current.Absent():

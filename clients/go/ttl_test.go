@@ -4,6 +4,7 @@ import (
 	"context"
 	"fmt"
 	"log/slog"
+	"maps"
 	"os"
 	"os/exec"
 	"regexp"
@@ -32,9 +33,7 @@ func TestTTLOptionsOfUpdates(t *testing.T) {
 	tests := map[string]crdtWrite{
 		"siblings": {conflicts: kv.Siblings, write: updateA}, "lww": {conflicts: kv.LastWriteWins, write: updateA},
 	}
-	for name, test := range crdtWrites {
-		tests[name] = test
-	}
+	maps.Copy(tests, crdtWrites)
 	for name, test := range tests {
 		t.Run(name, func(t *testing.T) {
 			ctx, c := context.Background(), newBucket(t, test.conflicts, 0)

@@ -154,9 +154,9 @@ func (o *operation) mergeSiblings(current *pb.GetResponse, w *write, prepare pre
 			return Found{}, err
 		}
 		written, putErr := o.put(value, current.GetContext(), w)
-		var failed *Error
+		failed, ok := errors.AsType[*Error](putErr)
 		// Concurrent writers have reached the sibling limit. The next round replaces their values.
-		isFull := errors.As(putErr, &failed) && failed.Reason == tooManySiblings
+		isFull := ok && failed.Reason == tooManySiblings
 		if putErr != nil && (!isFull || round == mergeRounds) {
 			return Found{}, putErr
 		}

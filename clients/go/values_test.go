@@ -121,9 +121,7 @@ func TestUpdateMergesConcurrentWrites(t *testing.T) {
 	c, ctx := newClient(t), context.Background()
 	var all sync.WaitGroup
 	for i := range 10 {
-		all.Add(1)
-		go func() {
-			defer all.Done()
+		all.Go(func() {
 			_, err := kv.UpdateJSON(ctx, c, "cart", func(carts [][]int) ([]int, error) {
 				merged := append(slices.Concat(carts...), i)
 				slices.Sort(merged)
@@ -132,7 +130,7 @@ func TestUpdateMergesConcurrentWrites(t *testing.T) {
 			if err != nil {
 				t.Error(err)
 			}
-		}()
+		})
 	}
 	all.Wait()
 	// The last writer may have left siblings.
@@ -165,9 +163,7 @@ func TestOneConcurrentCreateSucceeds(t *testing.T) {
 	var winners, losers atomic.Int32
 	var all sync.WaitGroup
 	for i := range 100 {
-		all.Add(1)
-		go func() {
-			defer all.Done()
+		all.Go(func() {
 			_, err := c.Create(ctx, "name", fmt.Append(nil, i))
 			var conflict *kv.Error
 			switch {
@@ -178,7 +174,7 @@ func TestOneConcurrentCreateSucceeds(t *testing.T) {
 			default:
 				t.Error(err)
 			}
-		}()
+		})
 	}
 	all.Wait()
 	if winners.Load() != 1 || losers.Load() != 99 {
@@ -229,9 +225,7 @@ func TestConcurrentUpdatesInAnLWWBucketLoseNothing(t *testing.T) {
 	before := found(c.Get(ctx, "cart"))
 	var all sync.WaitGroup
 	for _, item := range []byte("bcdefghi") {
-		all.Add(1)
-		go func() {
-			defer all.Done()
+		all.Go(func() {
 			_, err := c.Update(ctx, "cart", func(values [][]byte) ([]byte, error) {
 				items := append(slices.Concat(values...), item)
 				slices.Sort(items)
@@ -240,7 +234,7 @@ func TestConcurrentUpdatesInAnLWWBucketLoseNothing(t *testing.T) {
 			if err != nil {
 				t.Error(err)
 			}
-		}()
+		})
 	}
 	all.Wait()
 	after := found(c.Get(ctx, "cart"))
@@ -271,13 +265,11 @@ func TestManyKeys(t *testing.T) {
 	for i := range 1100 {
 		name := fmt.Sprintf("k%d", i)
 		names = append(names, name)
-		all.Add(1)
-		go func() {
-			defer all.Done()
+		all.Go(func() {
 			if _, err := c.Add(ctx, name, []byte(name)); err != nil {
 				t.Error(err)
 			}
-		}()
+		})
 		if i%100 == 99 {
 			all.Wait()
 		}

@@ -50,8 +50,7 @@ func Seen(found Found) WriteOption {
 // later retry of a write that may have been applied fails with the reason OUTCOME_UNKNOWN.
 func Again(err error) WriteOption {
 	return func(w *write) {
-		var failed *Error
-		if errors.As(err, &failed) {
+		if failed, ok := errors.AsType[*Error](err); ok {
 			w.id, w.isAgain = failed.id, true
 		}
 	}

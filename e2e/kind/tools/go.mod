@@ -1,6 +1,6 @@
 module dynamo.rs/e2e/kind/tools
 
-go 1.25.0
+go 1.27.0
 
 tool (
 	github.com/rancher/local-path-provisioner

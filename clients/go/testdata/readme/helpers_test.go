@@ -60,13 +60,11 @@ func inParallel(t *testing.T, count int, request func(i int) error) {
 	t.Helper()
 	var group sync.WaitGroup
 	for i := range count {
-		group.Add(1)
-		go func() {
-			defer group.Done()
+		group.Go(func() {
 			if err := request(i); err != nil {
 				t.Error(err)
 			}
-		}()
+		})
 	}
 	group.Wait()
 }
