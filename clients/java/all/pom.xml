@@ -14,12 +14,17 @@
       <groupId>rs.dynamo</groupId><artifactId>dynamo-kv</artifactId><version>${project.version}</version>
       <optional>true</optional>
     </dependency>
+    <!-- A shaded protobuf cannot conflict with the application's, so this jar has the latest release. -->
+    <dependency>
+      <groupId>com.google.protobuf</groupId><artifactId>protobuf-java</artifactId><version>4.37.1</version>
+      <optional>true</optional>
+    </dependency>
   </dependencies>
 
   <build>
     <plugins>
       <plugin>
-        <artifactId>maven-shade-plugin</artifactId><version>3.6.1</version>
+        <artifactId>maven-shade-plugin</artifactId><version>3.6.2</version>
         <executions><execution><goals><goal>shade</goal></goals></execution></executions>
         <configuration>
           <createDependencyReducedPom>false</createDependencyReducedPom>

@@ -8,16 +8,17 @@
   <artifactId>dynamo-kv</artifactId>
 
   <properties>
-    <!-- Code that 3.25 generates also runs with 4.x: https://protobuf.dev/support/cross-version-runtime-guarantee/ -->
-    <protobuf.version>3.25.8</protobuf.version>
-    <opentelemetry.version>1.68.0</opentelemetry.version>
-    <junit.version>5.14.5</junit.version>
+    <!-- Generated code needs a runtime that is at least as new as protoc, and grpc-protobuf still gives applications
+         3.25. Code that 3.25 generates also runs with 4.x: https://protobuf.dev/support/cross-version-runtime-guarantee/ -->
+    <protobuf.version>3.25.9</protobuf.version>
+    <opentelemetry.version>1.69.1</opentelemetry.version>
+    <junit.version>6.1.3</junit.version>
     <maven.test.skip>true</maven.test.skip>
   </properties>
 
   <dependencies>
     <dependency>
-      <groupId>io.grpc</groupId><artifactId>grpc-netty-shaded</artifactId><version>1.85.1</version>
+      <groupId>io.grpc</groupId><artifactId>grpc-netty-shaded</artifactId><version>1.86.0</version>
     </dependency>
     <dependency>
       <groupId>com.google.protobuf</groupId><artifactId>protobuf-java</artifactId><version>${protobuf.version}</version>
@@ -37,19 +38,16 @@
       <version>${opentelemetry.version}</version><scope>test</scope>
     </dependency>
     <dependency>
-      <groupId>com.google.code.gson</groupId><artifactId>gson</artifactId><version>2.13.2</version>
+      <groupId>com.google.code.gson</groupId><artifactId>gson</artifactId><version>2.15.0</version>
       <scope>test</scope>
     </dependency>
   </dependencies>
 
   <build>
-    <extensions>
-      <extension><groupId>kr.motd.maven</groupId><artifactId>os-maven-plugin</artifactId><version>1.7.1</version></extension>
-    </extensions>
     <plugins>
       <!-- The messages move to an internal package, because an application may generate code from the same file. -->
       <plugin>
-        <artifactId>maven-antrun-plugin</artifactId><version>3.1.0</version>
+        <artifactId>maven-antrun-plugin</artifactId><version>3.2.0</version>
         <executions>
           <execution>
             <phase>initialize</phase>
@@ -69,13 +67,13 @@
         </executions>
       </plugin>
       <plugin>
-        <groupId>org.xolstice.maven.plugins</groupId><artifactId>protobuf-maven-plugin</artifactId><version>0.6.1</version>
+        <groupId>io.github.ascopes</groupId><artifactId>protobuf-maven-plugin</artifactId><version>5.1.14</version>
         <configuration>
-          <protoSourceRoot>${project.build.directory}/proto</protoSourceRoot>
-          <protocArtifact>com.google.protobuf:protoc:${protobuf.version}:exe:${os.detected.classifier}</protocArtifact>
-          <attachProtoSources>false</attachProtoSources>
+          <protoc>${protobuf.version}</protoc>
+          <sourceDirectories><sourceDirectory>${project.build.directory}/proto</sourceDirectory></sourceDirectories>
+          <embedSourcesInClassOutputs>false</embedSourcesInClassOutputs>
         </configuration>
-        <executions><execution><goals><goal>compile</goal></goals></execution></executions>
+        <executions><execution><goals><goal>generate</goal></goals></execution></executions>
       </plugin>
       <plugin>
         <artifactId>maven-jar-plugin</artifactId>
@@ -84,14 +82,14 @@
         </configuration>
       </plugin>
       <plugin>
-        <artifactId>maven-source-plugin</artifactId><version>3.3.1</version>
+        <artifactId>maven-source-plugin</artifactId><version>3.5.0</version>
         <executions><execution><goals><goal>jar-no-fork</goal></goals></execution></executions>
       </plugin>
       <plugin>
-        <groupId>com.diffplug.spotless</groupId><artifactId>spotless-maven-plugin</artifactId><version>3.5.0</version>
+        <groupId>com.diffplug.spotless</groupId><artifactId>spotless-maven-plugin</artifactId><version>3.12.0</version>
         <configuration>
           <lineEndings>UNIX</lineEndings>
-          <java><palantirJavaFormat><version>2.89.0</version></palantirJavaFormat></java>
+          <java><palantirJavaFormat><version>2.103.0</version></palantirJavaFormat></java>
         </configuration>
       </plugin>
     </plugins>
@@ -108,7 +106,7 @@
             <artifactId>maven-compiler-plugin</artifactId>
             <configuration><compilerArgs><arg>-Xlint:all</arg></compilerArgs></configuration>
           </plugin>
-          <plugin><artifactId>maven-dependency-plugin</artifactId><version>3.8.1</version></plugin>
+          <plugin><artifactId>maven-dependency-plugin</artifactId><version>3.11.0</version></plugin>
         </plugins>
       </build>
     </profile>

@@ -76,14 +76,14 @@ final class Batches {
     }
 
     private static ByteString encodeValue(Operation op, Object value) {
-        if (value instanceof String text) {
-            return ByteString.copyFromUtf8(text);
-        }
-        if (value instanceof byte[] bytes) {
-            return ByteString.copyFrom(bytes);
-        }
-        throw op.invalid("a value must be a String or a byte[], but is "
-                + (value == null ? "null" : "a " + value.getClass().getName()));
+        return switch (value) {
+            case String text -> ByteString.copyFromUtf8(text);
+            case byte[] bytes -> ByteString.copyFrom(bytes);
+            case null -> throw op.invalid("a value must be a String or a byte[], but is null");
+            default ->
+                throw op.invalid("a value must be a String or a byte[], but is a "
+                        + value.getClass().getName());
+        };
     }
 
     private static CompletableFuture<Void> putChunk(
@@ -126,7 +126,7 @@ final class Batches {
                 batches.add(new ArrayList<>());
                 batchBytes = 0;
             }
-            batches.get(batches.size() - 1).add(entry);
+            batches.getLast().add(entry);
             batchBytes += bytes;
         }
         return batches;
@@ -185,7 +185,7 @@ final class Batches {
             var entry = entries.get(i);
             message.addRequestsBuilder()
                     .setId(i + 1)
-                    .setTimeoutMs((int) Math.max(1, Math.min(timeout.toMillis(), Integer.MAX_VALUE)))
+                    .setTimeoutMs(Math.clamp(timeout.toMillis(), 1, Integer.MAX_VALUE))
                     .setDelete(entry.request().toBuilder()
                             .setAttempt(entry.retryAge().nextAttempt()));
         }

@@ -38,13 +38,12 @@ record Failure(Code code, String message, String reason, Outcome outcome, String
             // For a broken connection, gRPC reports only "io exception", followed by a list of Netty's handlers.
             message = message.lines().findFirst().orElse("") + ": " + status.getCause();
         }
-        Outcome outcome =
-                switch (Objects.requireNonNullElse(trailers.get(OUTCOME), "")) {
-                    case "not_applied" -> Outcome.NOT_APPLIED;
-                    case "partial" -> Outcome.PARTIAL;
-                    case "" -> sent && mayHaveStored(status.getCode()) ? Outcome.UNKNOWN : Outcome.NOT_APPLIED;
-                    default -> Outcome.UNKNOWN;
-                };
+        Outcome outcome = switch (Objects.requireNonNullElse(trailers.get(OUTCOME), "")) {
+            case "not_applied" -> Outcome.NOT_APPLIED;
+            case "partial" -> Outcome.PARTIAL;
+            case "" -> sent && mayHaveStored(status.getCode()) ? Outcome.UNKNOWN : Outcome.NOT_APPLIED;
+            default -> Outcome.UNKNOWN;
+        };
         return new Failure(
                 status.getCode(), message, Objects.requireNonNullElse(trailers.get(REASON), ""), outcome, node);
     }
@@ -53,13 +52,12 @@ record Failure(Code code, String message, String reason, Outcome outcome, String
     static Failure ofEntry(Kv.Error error, String node) {
         Code code = Status.fromCodeValue(error.getCode()).getCode();
         String message = error.getMessage().isEmpty() ? code.name() : error.getMessage();
-        Outcome outcome =
-                switch (error.getOutcome().getState()) {
-                    case STATE_NOT_APPLIED -> Outcome.NOT_APPLIED;
-                    case STATE_PARTIAL -> Outcome.PARTIAL;
-                    case STATE_UNSPECIFIED -> mayHaveStored(code) ? Outcome.UNKNOWN : Outcome.NOT_APPLIED;
-                    default -> Outcome.UNKNOWN;
-                };
+        Outcome outcome = switch (error.getOutcome().getState()) {
+            case STATE_NOT_APPLIED -> Outcome.NOT_APPLIED;
+            case STATE_PARTIAL -> Outcome.PARTIAL;
+            case STATE_UNSPECIFIED -> mayHaveStored(code) ? Outcome.UNKNOWN : Outcome.NOT_APPLIED;
+            default -> Outcome.UNKNOWN;
+        };
         return new Failure(code, message, error.getReason(), outcome, node);
     }
 

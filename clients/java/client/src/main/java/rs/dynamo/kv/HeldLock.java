@@ -33,9 +33,7 @@ public final class HeldLock implements AutoCloseable {
 
     static HeldLock acquire(Lease lease, Duration timeout) {
         var lock = new HeldLock(lease, lease.acquire(timeout));
-        var renewer = new Thread(lock::keepAlive, "dynamo-kv-lock");
-        renewer.setDaemon(true);
-        renewer.start();
+        Thread.ofPlatform().name("dynamo-kv-lock").daemon().start(lock::keepAlive);
         return lock;
     }
 

@@ -51,7 +51,7 @@ final class Methods {
 
     /** Clamps a number to the values of a {@code uint32} field in which 0 means "not set". */
     static int toPositiveUint32(long number) {
-        return (int) Math.min(Math.max(1, number), 0xFFFF_FFFFL);
+        return (int) Math.clamp(number, 1, 0xFFFF_FFFFL);
     }
 
     /** Returns true for the unary calls that store nothing. */
@@ -67,15 +67,12 @@ final class Methods {
 
     /** Returns the errors of a batch response's entries, with an empty error for each success. */
     static Stream<Kv.Error> entryErrors(Object reply) {
-        if (reply instanceof Kv.BatchGetResponse gets) {
-            return gets.getResultsList().stream().map(Kv.GetResult::getError);
-        }
-        if (reply instanceof Kv.BatchPutResponse puts) {
-            return puts.getResultsList().stream().map(Kv.PutResult::getError);
-        }
-        return reply instanceof Kv.Responses responses
-                ? responses.getResponsesList().stream().map(Kv.Response::getError)
-                : Stream.empty();
+        return switch (reply) {
+            case Kv.BatchGetResponse gets -> gets.getResultsList().stream().map(Kv.GetResult::getError);
+            case Kv.BatchPutResponse puts -> puts.getResultsList().stream().map(Kv.PutResult::getError);
+            case Kv.Responses responses -> responses.getResponsesList().stream().map(Kv.Response::getError);
+            case null, default -> Stream.empty();
+        };
     }
 
     private static <Q extends MessageLite, R extends MessageLite> MethodDescriptor<Q, R> unary(

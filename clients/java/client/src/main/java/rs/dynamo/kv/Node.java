@@ -108,12 +108,11 @@ final class Node {
             reconnectedAt = now;
             channel.resetConnectBackoff();
         }
-        int connection =
-                switch (state) {
-                    case READY -> 0;
-                    case IDLE, CONNECTING -> 1;
-                    case TRANSIENT_FAILURE, SHUTDOWN -> 3;
-                };
+        int connection = switch (state) {
+            case READY -> 0;
+            case IDLE, CONNECTING -> 1;
+            case TRANSIENT_FAILURE, SHUTDOWN -> 3;
+        };
         return connection + (isEjected(now) ? 4 : 0);
     }
 
@@ -161,7 +160,7 @@ final class Node {
         if (startedAt - ejectedAt < 0) {
             return;
         }
-        ejectionNanos = Math.min(Math.max(EJECTION_MIN, 2 * ejectionNanos), EJECTION_MAX);
+        ejectionNanos = Math.clamp(2 * ejectionNanos, EJECTION_MIN, EJECTION_MAX);
         ejectedAt = System.nanoTime();
         ejectedUntil = ejectedAt + ejectionNanos;
         consecutiveTimeouts = isTimeout ? consecutiveTimeouts + 1 : 0;

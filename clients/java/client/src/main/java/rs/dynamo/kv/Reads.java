@@ -191,9 +191,7 @@ final class Reads {
                                     .flatMap(page -> page.getKeysList().stream())
                                     .map(Keys::fromWire)
                                     .toList(),
-                            pages.isEmpty()
-                                    ? ByteString.EMPTY
-                                    : pages.get(pages.size() - 1).getNextPageToken()));
+                            pages.isEmpty() ? ByteString.EMPTY : pages.getLast().getNextPageToken()));
         });
     }
 }

@@ -17,31 +17,31 @@ record SingleKey<R>(ByteString key, Kv.Request request, ResponseCase responseCas
     @SuppressWarnings("unchecked") // Each branch pairs a method with its own response type.
     static <Q, R> SingleKey<R> of(MethodDescriptor<Q, R> method, Q request) {
         var to = Kv.Request.newBuilder();
-        SingleKey<?> converted = null;
-        if (request instanceof Kv.GetRequest get) {
-            converted = read(get, method == Methods.GET ? to.setGet(get) : to.setGetLinearizable(get));
-        } else if (request instanceof Kv.GetAndTouchRequest touch) {
-            converted = read(touch.getGet(), to.setGetAndTouch(touch));
-        } else if (request instanceof Kv.PutRequest put) {
-            converted = put(put, to.setPut(put));
-        } else if (request instanceof Kv.OverwriteRequest overwrite) {
-            converted = put(overwrite.getPut(), to.setOverwrite(overwrite));
-        } else if (request instanceof Kv.PutIfRequest putIf) {
-            converted = new SingleKey<>(
-                    putIf.getPut().getKey(), to.setPutIf(putIf).build(), ResponseCase.PUT_IF, Kv.Response::getPutIf);
-        } else if (request instanceof Kv.DeleteRequest delete) {
-            converted = new SingleKey<>(
-                    delete.getKey(), to.setDelete(delete).build(), ResponseCase.DELETE, Kv.Response::getDelete);
-        } else if (request instanceof Kv.DeleteIfRequest deleteIf) {
-            converted = new SingleKey<>(
-                    deleteIf.getDelete().getKey(),
-                    to.setDeleteIf(deleteIf).build(),
-                    ResponseCase.DELETE_IF,
-                    Kv.Response::getDeleteIf);
-        } else if (request instanceof Kv.UpdateRequest update) {
-            converted = new SingleKey<>(
-                    update.getKey(), to.setUpdate(update).build(), ResponseCase.UPDATE, Kv.Response::getUpdate);
-        }
+        SingleKey<?> converted = switch (request) {
+            case Kv.GetRequest get -> read(get, method == Methods.GET ? to.setGet(get) : to.setGetLinearizable(get));
+            case Kv.GetAndTouchRequest touch -> read(touch.getGet(), to.setGetAndTouch(touch));
+            case Kv.PutRequest put -> put(put, to.setPut(put));
+            case Kv.OverwriteRequest overwrite -> put(overwrite.getPut(), to.setOverwrite(overwrite));
+            case Kv.PutIfRequest putIf ->
+                new SingleKey<>(
+                        putIf.getPut().getKey(),
+                        to.setPutIf(putIf).build(),
+                        ResponseCase.PUT_IF,
+                        Kv.Response::getPutIf);
+            case Kv.DeleteRequest delete ->
+                new SingleKey<>(
+                        delete.getKey(), to.setDelete(delete).build(), ResponseCase.DELETE, Kv.Response::getDelete);
+            case Kv.DeleteIfRequest deleteIf ->
+                new SingleKey<>(
+                        deleteIf.getDelete().getKey(),
+                        to.setDeleteIf(deleteIf).build(),
+                        ResponseCase.DELETE_IF,
+                        Kv.Response::getDeleteIf);
+            case Kv.UpdateRequest update ->
+                new SingleKey<>(
+                        update.getKey(), to.setUpdate(update).build(), ResponseCase.UPDATE, Kv.Response::getUpdate);
+            default -> null;
+        };
         return (SingleKey<R>) converted;
     }
 
@@ -85,16 +85,13 @@ record SingleKey<R>(ByteString key, Kv.Request request, ResponseCase responseCas
     /** Returns the hedge of this request, which has been unanswered for {@code nanos} and may have been applied. */
     Kv.Request.Builder hedge(long nanos) {
         var hedge = request.toBuilder();
-        Kv.Attempt.Builder attempt =
-                switch (request.getRequestCase()) {
-                    case PUT -> hedge.getPutBuilder().getAttemptBuilder();
-                    case OVERWRITE ->
-                        hedge.getOverwriteBuilder().getPutBuilder().getAttemptBuilder();
-                    case PUT_IF -> hedge.getPutIfBuilder().getPutBuilder().getAttemptBuilder();
-                    case DELETE_IF ->
-                        hedge.getDeleteIfBuilder().getDeleteBuilder().getAttemptBuilder();
-                    default -> null;
-                };
+        Kv.Attempt.Builder attempt = switch (request.getRequestCase()) {
+            case PUT -> hedge.getPutBuilder().getAttemptBuilder();
+            case OVERWRITE -> hedge.getOverwriteBuilder().getPutBuilder().getAttemptBuilder();
+            case PUT_IF -> hedge.getPutIfBuilder().getPutBuilder().getAttemptBuilder();
+            case DELETE_IF -> hedge.getDeleteIfBuilder().getDeleteBuilder().getAttemptBuilder();
+            default -> null;
+        };
         if (attempt != null) {
             long earlierMs = Integer.toUnsignedLong(attempt.getRetryAgeMs());
             attempt.setRetryAgeMs(Methods.toPositiveUint32(earlierMs + NANOSECONDS.toMillis(nanos)));

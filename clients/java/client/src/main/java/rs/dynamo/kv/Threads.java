@@ -8,11 +8,8 @@ import java.util.concurrent.Executors;
 /** The executor for asynchronous calls, and helpers for unwrapping futures. */
 final class Threads {
     /** An unbounded pool of daemon threads: application callbacks may block, and the JVM can still exit. */
-    static final Executor POOL = new BurstExecutor(Executors.newCachedThreadPool(task -> {
-        var thread = new Thread(task, "dynamo-kv");
-        thread.setDaemon(true);
-        return thread;
-    }));
+    static final Executor POOL = new BurstExecutor(Executors.newCachedThreadPool(
+            Thread.ofPlatform().name("dynamo-kv").daemon().factory()));
 
     private Threads() {}
 

@@ -38,17 +38,13 @@ public final class LocalRing implements AutoCloseable {
     private LocalRing(Process process) {
         this.process = process;
         input = new PrintWriter(process.getOutputStream(), true, UTF_8);
-        var reader = new Thread(
-                () -> {
-                    try {
-                        process.inputReader(UTF_8).lines().map(Optional::of).forEach(lines::add);
-                    } finally {
-                        lines.add(Optional.empty());
-                    }
-                },
-                "dynamo-local");
-        reader.setDaemon(true);
-        reader.start();
+        Thread.ofPlatform().name("dynamo-local").daemon().start(() -> {
+            try {
+                process.inputReader(UTF_8).lines().map(Optional::of).forEach(lines::add);
+            } finally {
+                lines.add(Optional.empty());
+            }
+        });
         try {
             startupOutput = readUntil(line -> line.startsWith("Commands on standard input"));
         } catch (IllegalStateException error) {

@@ -31,6 +31,7 @@ final class RingExtension implements ParameterResolver, AfterEachCallback {
     }
 
     @Override
+    @SuppressWarnings("deprecation") // Applications may use JUnit 5, which lacks computeIfAbsent.
     public Object resolveParameter(ParameterContext parameter, ExtensionContext context) {
         Ring settings = findSettings(context);
         var resource = context.getRoot()
