@@ -81,7 +81,7 @@ CMD ["--nodes", "1"]
 # ---------------------------------------------------------------- from source (needs BuildKit; untested)
 
 # Must not be a newer Debian release than the base image, or the binaries would need a newer libc.
-FROM rust:1.95.0-bookworm AS builder
+FROM rust:1.100.1-bookworm AS builder
 RUN apt-get update \
  && apt-get install -y --no-install-recommends g++ libclang-dev \
  && rm -rf /var/lib/apt/lists/*

@@ -27,7 +27,7 @@ jobs:
     # Debian 12 is the tested platform, and the oldest that release binaries support. Network namespaces and
     # kind need the privileges. Docker's data directory needs a volume.
     container:
-      image: rust:1.95.0-bookworm
+      image: rust:1.100.1-bookworm
       options: --privileged --init --cgroupns=host
       volumes: [/cache]
     env:
@@ -47,7 +47,7 @@ jobs:
     runs-on: ubuntu-24.04
     timeout-minutes: 60
     container:
-      image: rust:1.95.0-bookworm
+      image: rust:1.100.1-bookworm
       volumes: [/cache]
     env:
       DYNAMO_CACHE: /cache

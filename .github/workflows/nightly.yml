@@ -26,7 +26,7 @@ jobs:
     timeout-minutes: 360
     # ci.yml explains the container and DOCKER_HOST.
     container:
-      image: rust:1.95.0-bookworm
+      image: rust:1.100.1-bookworm
       options: --privileged --init --cgroupns=host
       volumes: [/cache]
     env:
@@ -45,7 +45,7 @@ jobs:
   advisories:
     runs-on: ubuntu-24.04
     timeout-minutes: 15
-    container: rust:1.95.0-bookworm
+    container: rust:1.100.1-bookworm
     steps:
       - uses: actions/checkout@v6
         with:

@@ -24,7 +24,7 @@ jobs:
     timeout-minutes: 240
     # ci.yml explains the container and DOCKER_HOST.
     container:
-      image: rust:1.95.0-bookworm
+      image: rust:1.100.1-bookworm
       options: --privileged --init --cgroupns=host
       volumes: [/cache]
     steps:
@@ -52,7 +52,7 @@ jobs:
       contents: write
       packages: write
     container:
-      image: rust:1.95.0-bookworm
+      image: rust:1.100.1-bookworm
       volumes: [/cache]
     defaults:
       run:

@@ -97,9 +97,7 @@ impl Destination {
             }
             Address::Bucket(cloud, bucket, root) => (cloud, bucket, root),
         };
-        // Use the same TLS provider as the project's other binaries. This fails only if a provider is already
-        // installed.
-        let _ = rustls::crypto::ring::default_provider().install_default();
+        install_crypto_provider();
         let store = match cloud {
             Cloud::S3 => clouds::s3(&bucket, access, false),
             Cloud::Google => clouds::google(&bucket, access),
@@ -329,4 +327,10 @@ impl Default for RetryState {
             backoff: BACKOFF_MIN,
         }
     }
+}
+
+/// Installs the TLS provider of the project's other binaries, unless the process already has one.
+#[expect(deprecated, reason = "see `dynamo_tls::provider`")]
+fn install_crypto_provider() {
+    let _ = rustls::crypto::ring::default_provider().install_default();
 }

@@ -555,10 +555,7 @@ mod tests {
                 "{} says nothing",
                 command.get_name()
             );
-            let help = command
-                .get_after_help()
-                .map(ToString::to_string)
-                .unwrap_or_default();
+            let help = command.get_after_help().map_or_default(ToString::to_string);
             assert!(
                 help.starts_with("Examples:"),
                 "{} has no examples",

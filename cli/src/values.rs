@@ -155,9 +155,7 @@ pub(crate) fn show_time(ms: u64) -> String {
     let time = i64::try_from(ms)
         .ok()
         .and_then(|ms| jiff::Timestamp::from_millisecond(ms).ok());
-    time.filter(|_| ms > 0)
-        .map(|time| time.to_string())
-        .unwrap_or_default()
+    time.filter(|_| ms > 0).map_or_default(|time| time.to_string())
 }
 
 /// Parses an operation id of 32 hexadecimal digits.
@@ -264,9 +262,7 @@ pub(crate) fn cluster_id(text: &str) -> Result<ClusterIdArg, String> {
 
 /// Formats a wire-format cluster id as a UUID. Returns an empty string if the id is absent.
 pub(crate) fn show_cluster_id(bytes: &[u8]) -> String {
-    <[u8; 16]>::try_from(bytes)
-        .map(|id| ClusterId(id).to_string())
-        .unwrap_or_default()
+    <[u8; 16]>::try_from(bytes).map_or_default(|id| ClusterId(id).to_string())
 }
 
 fn from_hex(text: &str) -> Option<Vec<u8>> {

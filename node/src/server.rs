@@ -527,8 +527,7 @@ impl RunningNode {
         tracing::info!(%client, %peer, %admin, %http, "listening");
         let region = self
             .region
-            .map(|region| format!(",\"region\":\"{region}\""))
-            .unwrap_or_default();
+            .map_or_default(|region| format!(",\"region\":\"{region}\""));
         let text = format!(
             "{{\"client\":\"{client}\",\"peer\":\"{peer}\",\"admin\":\"{admin}\",\"http\":\"{http}\"{region}}}\n"
         );

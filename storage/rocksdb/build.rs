@@ -85,7 +85,14 @@ fn link_hardware_crc32c(sources: &Path) -> Result<(), Box<dyn Error>> {
 /// Compiles and links a C file whose symbols override those of a library.
 fn link_overrides(name: &str, flags: &[&str]) -> Result<(), Box<dyn Error>> {
     println!("cargo:rerun-if-changed={name}.c");
-    link_whole_archive(cc::Build::new().file(format!("{name}.c")).flags(flags), name)
+    // C23, under the name that the compiler of Debian 12 also accepts. Release binaries are built there.
+    link_whole_archive(
+        cc::Build::new()
+            .std("gnu2x")
+            .file(format!("{name}.c"))
+            .flags(flags),
+        name,
+    )
 }
 
 /// Compiles an archive and links all of it, although no Rust code references its symbols.

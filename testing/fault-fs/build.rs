@@ -17,7 +17,7 @@ fn main() {
         .file("src/shim.cc")
         .include(&sources)
         .include(sources.join("include"))
-        .flag("-std=c++20")
+        .flag("-std=c++23")
         .flag("-fno-rtti")
         .flag("-include")
         .flag("cstdint")

@@ -35,10 +35,7 @@ pub(crate) fn arrange(command: Command) -> Command {
     for (title, names) in GROUPS {
         let _ = writeln!(list, " {title}:");
         for subcommand in names.split(' ').filter_map(|name| command.find_subcommand(name)) {
-            let about = subcommand
-                .get_about()
-                .map(ToString::to_string)
-                .unwrap_or_default();
+            let about = subcommand.get_about().map_or_default(ToString::to_string);
             let _ = writeln!(list, "  {:<17}{about}", subcommand.get_name());
         }
     }

@@ -219,7 +219,7 @@ impl Limits {
         let take = |remaining: u64| remaining.checked_sub(1);
         if let Some(remaining) = &self.remaining {
             remaining
-                .fetch_update(Ordering::Relaxed, Ordering::Relaxed, take)
+                .try_update(Ordering::Relaxed, Ordering::Relaxed, take)
                 .ok()?;
         }
         Some(begin)

@@ -134,7 +134,7 @@ fn peers_table(results: &[NodeResult<ExchangesResponse>]) -> Columns {
                 peer.to_owned(),
                 exchanges.len().to_string(),
                 (exchanges.len() - ages().count()).to_string(),
-                ages().max().map(age).unwrap_or_default(),
+                ages().max().map_or_default(age),
             ]);
         }
     }

@@ -72,7 +72,7 @@ fn table(requests: &[SlowRequest]) -> Columns {
             request.member_id.clone(),
             request.operation.clone(),
             request.bucket.clone(),
-            request.key_hash.map(show_hash).unwrap_or_default(),
+            request.key_hash.map_or_default(show_hash),
             request.client.clone(),
             request.result.clone(),
             values::size(request.request_bytes.saturating_add(request.response_bytes)),

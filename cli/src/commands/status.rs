@@ -69,9 +69,7 @@ pub(crate) async fn status(global: &Global, options: &Status, output: Output) ->
     let has_quorums = worst.is_none_or(is_available);
     let ready = results.iter().all(is_valid) && has_quorums && is_complete && !rejects_reads;
     let nodes = results.iter().map(|result| result.json(status_json));
-    let command = shown
-        .map(|availability| with_connection_options(global, &availability.command))
-        .unwrap_or_default();
+    let command = shown.map_or_default(|availability| with_connection_options(global, &availability.command));
     let operator_warning = match global.kubernetes.get() {
         Some(kubernetes) => kubernetes.operator_warning().await,
         None => None,

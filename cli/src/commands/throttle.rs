@@ -165,7 +165,7 @@ impl Throttle {
         }
         let change = |by: fn(u32) -> Option<u32>| {
             self.limit
-                .fetch_update(Ordering::Relaxed, Ordering::Relaxed, by)
+                .try_update(Ordering::Relaxed, Ordering::Relaxed, by)
                 .is_ok()
         };
         if !succeeded {

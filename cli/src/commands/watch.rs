@@ -82,7 +82,7 @@ async fn follow<T: Send + 'static>(
                 // Report only a state that persists for two consecutive checks.
                 if last.as_ref() == Some(&now) && now != reported {
                     let state = now.as_deref().unwrap_or("connected to all replicas again");
-                    let cause = cause.map(|cause| format!(": {cause}")).unwrap_or_default();
+                    let cause = cause.map_or_default(|cause| format!(": {cause}"));
                     output.note(&format!("{state}{cause}"));
                     reported.clone_from(&now);
                 }

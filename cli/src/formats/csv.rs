@@ -15,7 +15,7 @@ use super::{
 use crate::cli::Origin;
 
 /// Candidate separators, most common first.
-const SEPARATORS: [u8; 4] = [b',', b';', b'\t', b'|'];
+const SEPARATORS: [u8; 4] = *b",;\t|";
 /// Number of lines searched for the header, which may follow titles or export metadata.
 const HEADER_LINE_MAX: usize = 20;
 /// Number of bytes searched for the header.

@@ -15,7 +15,7 @@ const NOT_ESCAPED_TWICE: &str = "this row is not escaped twice; import the file 
 
 /// The separators of the dumps that never quote a cell: tabs from PostgreSQL, MySQL and jq, and bars from sqlite3
 /// and `psql -A`. Tools that write commas or semicolons quote as in RFC 4180.
-const DUMP_SEPARATORS: [u8; 2] = [b'\t', b'|'];
+const DUMP_SEPARATORS: [u8; 2] = *b"\t|";
 
 /// Returns true if the file may be a dump in which all quotes are data.
 pub(super) fn may_be_unquoted(style: Style) -> bool {

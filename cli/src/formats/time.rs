@@ -49,7 +49,7 @@ pub(super) fn parse_expiry(text: &str) -> Result<Option<u64>, String> {
         .replace(" -", "-");
     let at = compact.parse::<Timestamp>().or_else(|_| {
         let date = compact.parse::<DateTime>()?;
-        date.to_zoned(TimeZone::UTC).map(|date| date.timestamp())
+        date.to_zoned_datetime(TimeZone::UTC).map(|date| date.timestamp())
     });
     match at {
         Ok(at) => match u64::try_from(at.as_millisecond()) {

@@ -145,7 +145,7 @@ impl Identities {
                 let post = PostParams::default();
                 let call = accounts.create_token_request(name, &post, &request);
                 let token = self.server.request(attempted, call).await?.status;
-                let token = token.map(|status| status.token).unwrap_or_default();
+                let token = token.map_or_default(|status| status.token);
                 Ok(Files::from([("token".to_owned(), token.into_bytes())]))
             }
             Identity::Operator => {

@@ -18,7 +18,6 @@ use dynamo_test_support::within_deadline;
 use dynamo_tls::{
     rustls::{
         ServerConfig,
-        crypto::ring::default_provider,
         pki_types::{CertificateDer, PrivateKeyDer, pem::PemObject as _},
     },
     tokio_rustls::TlsAcceptor,
@@ -193,7 +192,7 @@ async fn start_tls_proxy(bucket: &s3::Bucket, issuer_ca: &CertificateAuthority) 
     let pair = issuer_ca.sign(&host_params(&["127.0.0.1"]).unwrap()).unwrap();
     let certificate = CertificateDer::from_pem_slice(pair.certificate.as_bytes()).unwrap();
     let key = PrivateKeyDer::from_pem_slice(pair.key.as_bytes()).unwrap();
-    let config = ServerConfig::builder_with_provider(Arc::new(default_provider()));
+    let config = ServerConfig::builder_with_provider(dynamo_tls::provider());
     let config = config
         .with_safe_default_protocol_versions()
         .unwrap()

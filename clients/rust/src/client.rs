@@ -343,9 +343,7 @@ impl Client {
         v1::DeleteRequest {
             bucket: self.bucket.to_string(),
             key: Bytes::copy_from_slice(key),
-            context: context
-                .map(|context| context.as_bytes().clone())
-                .unwrap_or_default(),
+            context: context.map_or_default(|context| context.as_bytes().clone()),
             force: context.is_none(),
             w: options.w.or(self.quorums.w).map(Replicas::encode),
             pw: options.pw.or(self.quorums.pw).map(Replicas::encode),

@@ -343,7 +343,7 @@ impl<'a> CoordinatedRead<'a> {
                 hops: 0,
                 acks,
                 fallbacks_counted,
-                fastest: stats.fastest.map(|member| member.to_string()).unwrap_or_default(),
+                fastest: stats.fastest.map_or_default(|member| member.to_string()),
                 quorum: [
                     quorum.n,
                     quorum.r,

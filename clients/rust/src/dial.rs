@@ -71,7 +71,7 @@ impl Service<Uri> for Dial {
         } = self.clone();
         Box::pin(async move {
             let deadline = Instant::now() + connect_timeout;
-            let name = uri.authority().map(ToString::to_string).unwrap_or_default();
+            let name = uri.authority().map_or_default(ToString::to_string);
             let connecting = async {
                 let stream = if let Some(tunnel) = tunnel {
                     let port = uri.port_u16().unwrap_or_default();

@@ -117,7 +117,7 @@ impl SetHandle {
     /// Returns the members in ascending order; none if the key is absent.
     pub async fn members(&self) -> Result<Vec<Bytes>, Error> {
         let found = read(&self.0, "set", |value| value.set().map(<[_]>::to_vec)).await?;
-        Ok(found.map(|(members, _)| members).unwrap_or_default())
+        Ok(found.map_or_default(|(members, _)| members))
     }
 
     /// Adds members. Sends nothing if there are none.
@@ -182,7 +182,7 @@ impl MapHandle {
     /// Reads the map's fields, grouped by CRDT type. The result is empty if the key is absent.
     pub async fn get(&self) -> Result<MapValue, Error> {
         let found = read(&self.0, "map", Typed::map_value).await?;
-        Ok(found.map(|(fields, _)| fields).unwrap_or_default())
+        Ok(found.map_or_default(|(fields, _)| fields))
     }
 
     /// Applies several field operations atomically. If any of them is a removal, the map is read first; if

@@ -172,7 +172,7 @@ impl Budget {
         let credit = |tokens: u32| Some(tokens.saturating_add(self.percent).min(tokens_max));
         let _ = self
             .tokens
-            .fetch_update(Ordering::Relaxed, Ordering::Relaxed, credit);
+            .try_update(Ordering::Relaxed, Ordering::Relaxed, credit);
     }
 
     /// Takes one extra request from the budget. Returns false if the budget is exhausted.
@@ -183,7 +183,7 @@ impl Budget {
     /// Like [`Budget::spend`], but leaves at least `reserve` requests in the budget.
     pub(crate) fn spend_above(&self, reserve: u32) -> bool {
         self.tokens
-            .fetch_update(Ordering::Relaxed, Ordering::Relaxed, |tokens| {
+            .try_update(Ordering::Relaxed, Ordering::Relaxed, |tokens| {
                 tokens.checked_sub(COST).filter(|left| *left >= reserve * COST)
             })
             .is_ok()

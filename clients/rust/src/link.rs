@@ -82,7 +82,7 @@ impl Link {
         let postpone = |due_ms| (due_ms <= now_ms).then_some(now_ms + u64::from(HANDSHAKE_INTERVAL_MS));
         let due_ms = &self.handshake.due_ms;
         due_ms
-            .fetch_update(Ordering::Relaxed, Ordering::Relaxed, postpone)
+            .try_update(Ordering::Relaxed, Ordering::Relaxed, postpone)
             .ok()?;
         let mut handshake = Box::pin(Arc::clone(self).run_handshake(known_epoch));
         // The first poll queues the handshake ahead of the caller's request.

@@ -52,7 +52,7 @@ impl Checkpoints {
 
     /// Marks a checkpoint as applied, and returns the writes whose marks the caller must move.
     pub(super) fn take_writes(&mut self, dot: Dot) -> Seen {
-        self.0.get_mut(&dot).map(std::mem::take).unwrap_or_default()
+        self.0.get_mut(&dot).map_or_default(std::mem::take)
     }
 
     pub(super) fn merge(&mut self, other: &Self) {

@@ -111,7 +111,7 @@ pub(super) fn split(
         sibling_count: bodies.len(),
         folds: next_write.and_then(|(dot, window)| FoldCandidates::new(dot, window, &actors)),
     };
-    let mut selection = operation.map(Selection::of_operation).unwrap_or_default();
+    let mut selection = operation.map_or_default(Selection::of_operation);
     // The deferred removals follow the entries, so a value that has some is scanned a second time.
     let runs = loop {
         let mut sequences = Sequence::open_all(bodies.iter().map(Bytes::as_ref))?;

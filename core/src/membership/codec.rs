@@ -54,10 +54,7 @@ pub(super) fn encode(view: &View) -> Bytes {
     put_entries(&mut out, view.members());
     let past_incarnations: Vec<_> = view.past_incarnations().iter().collect();
     put_entries(&mut out, past_incarnations.into_iter());
-    put_bytes(
-        &mut out,
-        &view.ring().map(|ring| ring.encode()).unwrap_or_default(),
-    );
+    put_bytes(&mut out, &view.ring().map_or_default(|ring| ring.encode()));
     if let Some(transition) = view.transition() {
         transition.encode_to(&mut out);
     }

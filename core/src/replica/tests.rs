@@ -51,7 +51,7 @@ impl Node {
     }
 
     fn values(&self) -> Vec<Bytes> {
-        let live = self.state.as_ref().map(|state| state.live(0)).unwrap_or_default();
+        let live = self.state.as_ref().map_or_default(|state| state.live(0));
         live.into_iter()
             .map(|(_, sibling)| sibling.value().unwrap().clone())
             .collect()

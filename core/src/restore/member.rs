@@ -24,10 +24,7 @@ pub struct RestoreRecord {
 impl RestoreRecord {
     /// Returns the version of the restore, or the lowest version if there has been none.
     pub fn version(&self) -> RestoreVersion {
-        self.restore
-            .as_ref()
-            .map(|restore| restore.version)
-            .unwrap_or_default()
+        self.restore.as_ref().map_or_default(|restore| restore.version)
     }
 
     pub fn phase(&self) -> Option<RestorePhase> {

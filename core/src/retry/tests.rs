@@ -252,9 +252,7 @@ fn late_attempt_does_not_bring_back_an_overwritten_value() {
 fn late_attempt_of_a_busy_key_is_dropped_if_a_newer_version_outlives_it() {
     let receipt = write(&[], dot(2), "x").siblings()[&dot(2)].write_id();
     let late = |stored: &KeyState, incoming: &KeyState| {
-        let late = late_attempts(stored, incoming, |id, _| {
-            Some(dot(2)).filter(|_| Some(id) == receipt)
-        });
+        let late = late_attempts(stored, incoming, |id, _| (Some(id) == receipt).then_some(dot(2)));
         late.contains(&dot(1))
     };
     let overwritten = write_at(20, &[dot(2)], dot(3), "y");

@@ -97,10 +97,8 @@ fn read_owners(reader: &mut Reader) -> Result<Vec<u16>, DecodeError> {
         return Err(DecodeError::Invalid("number of partitions"));
     }
     let raw = reader.take(count * 2)?;
-    Ok(raw
-        .chunks_exact(2)
-        .map(|pair| u16::from_be_bytes([pair[0], pair[1]]))
-        .collect())
+    let (pairs, _) = raw.as_chunks();
+    Ok(pairs.iter().copied().map(u16::from_be_bytes).collect())
 }
 
 fn read_u32(reader: &mut Reader, field: &'static str) -> Result<u32, DecodeError> {

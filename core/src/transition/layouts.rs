@@ -77,10 +77,7 @@ impl Layouts {
                 .read_ring()
                 .map(|ring| RingVersion::from(ring.as_ref())),
             listed: transition.members().cloned().collect(),
-            dead: transition
-                .next()
-                .map(|next| next.dead.clone())
-                .unwrap_or_default(),
+            dead: transition.next().map_or_default(|next| next.dead.clone()),
             marked: transition.marked(),
         }
     }

@@ -113,10 +113,9 @@ fn accept_loss_keeps_all_surviving_records_in_any_member_order() {
         }
         cluster.run_exchanges(&order);
         assert_eq!(cluster.suspects(), 0);
-        for me in 0..2 {
-            let records = &cluster.replicas[me].records;
+        for (me, replica) in cluster.replicas[..2].iter().enumerate() {
             assert!(
-                all[..20].iter().all(|key| records.contains_key(key)),
+                all[..20].iter().all(|key| replica.records.contains_key(key)),
                 "{order:?}: m{me}"
             );
         }
@@ -228,10 +227,9 @@ fn rolled_back_replicas_recover_by_merging_with_each_other() {
         }
         (0..3).for_each(|_| cluster.run_exchanges(&order));
         assert_eq!(cluster.suspects(), 0, "{order:?}");
-        for me in 0..2 {
+        for (me, replica) in cluster.replicas[..2].iter().enumerate() {
             assert!(
-                all.iter()
-                    .all(|key| cluster.replicas[me].records.contains_key(key)),
+                all.iter().all(|key| replica.records.contains_key(key)),
                 "{order:?}: m{me}"
             );
         }

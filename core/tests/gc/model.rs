@@ -277,8 +277,8 @@ impl Model {
         if let Some(hint) = healed.hint.take() {
             self.merge(&mut healed, C, hint);
         }
-        for to in 0..3 {
-            healed.nodes[to].mark = None;
+        for node in &mut healed.nodes[..3] {
+            node.mark = None;
         }
         let all: Vec<State> = healed.nodes.iter().filter_map(|node| node.record).collect();
         for to in 0..3 {

@@ -56,7 +56,7 @@ impl Node {
             is_recovering: self.is_recovering,
             is_linked: false,
         };
-        self.member.report(facts, &[0..=u64::MAX])
+        self.member.report(facts, std::slice::from_ref(&(0..=u64::MAX)))
     }
 
     pub(super) fn receive(&mut self, call: &Call) {

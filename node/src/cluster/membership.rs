@@ -440,8 +440,7 @@ impl Membership {
             .lock()
             .view
             .as_ref()
-            .map(|view| view.members().cloned().collect())
-            .unwrap_or_default()
+            .map_or_default(|view| view.members().cloned().collect())
     }
 
     pub(crate) fn log(&self) -> Vec<LogEntry> {
@@ -449,8 +448,7 @@ impl Membership {
             .lock()
             .view
             .as_ref()
-            .map(|view| view.log().cloned().collect())
-            .unwrap_or_default()
+            .map_or_default(|view| view.log().cloned().collect())
     }
 
     /// Returns the reason why this node has no ring to serve yet.

@@ -192,7 +192,7 @@ impl Cluster {
         let is_me = self.membership.me().is_some_and(|me| me.member == *member);
         let ip = self.client_address(member).and_then(|(_, ip)| ip);
         let ip = ip.filter(|_| is_me || self.peers.is_reachable(member));
-        ip.map(|ip| ip.to_string()).unwrap_or_default()
+        ip.map_or_default(|ip| ip.to_string())
     }
 
     /// Returns the bucket's policy, or the default policy if it has none.

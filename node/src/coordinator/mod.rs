@@ -159,11 +159,7 @@ fn response_info(served_by: &ServedBy, bucket_version: u64) -> v1::ResponseInfo 
         acks: served_by.acks,
         fallbacks_counted: served_by.fallbacks_counted,
         quorum: Some(convert::effective_quorum(&served_by.quorum)),
-        fastest: served_by
-            .fastest
-            .as_ref()
-            .map(ToString::to_string)
-            .unwrap_or_default(),
+        fastest: served_by.fastest.as_ref().map_or_default(ToString::to_string),
         bucket_version,
         fencing_token: 0,
     }

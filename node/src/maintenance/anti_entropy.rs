@@ -175,9 +175,7 @@ impl ExchangeContext {
             header: Some(self.to.header()),
             partition: self.partition.0,
             leaves,
-            after: after
-                .map(|position| position.as_bytes().clone())
-                .unwrap_or_default(),
+            after: after.map_or_default(|position| position.as_bytes().clone()),
         };
         match self.maintenance.cluster.peers.tree_keys(&self.to, request).await {
             Ok(response) => keys_to_event(response),
@@ -388,7 +386,7 @@ pub(super) fn fetch_key(position: &Position, known: Option<KeyState>) -> peer::F
     let hash_of = |state: &KeyState| record_hash(position.as_bytes(), &state.encode());
     peer::FetchKey {
         position: position.as_bytes().clone(),
-        known_hash: known.as_ref().map(hash_of).unwrap_or_default(),
+        known_hash: known.as_ref().map_or_default(hash_of),
         known: known.map(|state| state.without_values().encode()),
     }
 }

@@ -54,7 +54,7 @@ async fn announce_on_change(cluster: &Cluster) {
 /// Fetches the locations that the other members know. Two members that have both moved cannot announce themselves to
 /// each other.
 async fn refresh_while_unreachable(cluster: &Cluster) {
-    for round in 0_usize.. {
+    for round in 0_usize..=usize::MAX {
         sleep(clock::until_next_tick(POLL_INTERVAL)).await;
         if cluster
             .peers

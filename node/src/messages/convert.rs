@@ -187,7 +187,7 @@ pub(crate) fn ring(
                     zone: member.zone.as_str().to_owned(),
                     weight: member.weight,
                     client_address,
-                    ip_address: ip.map(|ip| ip.to_string()).unwrap_or_default(),
+                    ip_address: ip.map_or_default(|ip| ip.to_string()),
                 }
             })
             .collect(),

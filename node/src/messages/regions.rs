@@ -40,11 +40,7 @@ pub(crate) fn profile_to_proto(profile: &RegionProfile) -> RegionHeader {
         regions: profile.names.all().iter().map(ToString::to_string).collect(),
         cluster_id: cluster_id_to_proto(profile.cluster),
         stage: stage.into(),
-        database_id: profile
-            .stage
-            .database()
-            .map(cluster_id_to_proto)
-            .unwrap_or_default(),
+        database_id: profile.stage.database().map_or_default(cluster_id_to_proto),
         registrations: profile.registrations.iter().map(registration).collect(),
         factor: profile.factor,
         partitions: profile.partitions,

@@ -47,9 +47,7 @@ impl ClonedVolumes {
     pub(crate) async fn wait_for_members(&self) -> Vec<MemberId> {
         let mut others = self.others.subscribe();
         let others = others.wait_for(|others| !others.is_empty()).await;
-        others
-            .map(|others| others.keys().cloned().collect())
-            .unwrap_or_default()
+        others.map_or_default(|others| others.keys().cloned().collect())
     }
 
     /// Records the snapshot timestamp that a member has reported, in Unix milliseconds.

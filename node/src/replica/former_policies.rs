@@ -149,7 +149,7 @@ impl LocalReplica {
         let names = |policies: &Mutex<FormerPolicies>| {
             policies.lock().all().map(|policy| policy.name.clone()).collect()
         };
-        self.former().map(names).unwrap_or_default()
+        self.former().map_or_default(names)
     }
 
     /// Returns true if a current or replaced policy of any bucket has fewer replicas than the ring.

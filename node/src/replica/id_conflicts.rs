@@ -59,9 +59,6 @@ impl IdConflicts {
         {
             *unresponsive = Some((address.to_owned(), Instant::now()));
         }
-        unresponsive
-            .as_ref()
-            .map(|(_, since)| since.elapsed())
-            .unwrap_or_default()
+        unresponsive.as_ref().map_or_default(|(_, since)| since.elapsed())
     }
 }

@@ -112,7 +112,7 @@ impl SharedRestore {
         let version = RestoreVersion::decode(version).unwrap_or_default();
         let member = self.member.lock();
         let newer = member.gossip().filter(|restore| restore.version > version);
-        newer.map(Restore::encode_to_vec).unwrap_or_default().into()
+        newer.map_or_default(Restore::encode_to_vec).into()
     }
 }
 

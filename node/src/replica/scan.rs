@@ -158,7 +158,5 @@ fn parse_position(after: Bytes) -> Result<Option<DataKey>, Failure> {
 }
 
 fn end_position(page: IndexPage) -> Bytes {
-    page.last_examined
-        .map(|key| key.as_bytes().clone())
-        .unwrap_or_default()
+    page.last_examined.map_or_default(|key| key.as_bytes().clone())
 }

@@ -114,7 +114,7 @@ impl Requester {
                 format!("{namespace}/{name}")
             }
             Some(Principal::Caller(Caller::Certificate(name))) => format!("certificate:{name}"),
-            _ => self.ip.map(|ip| ip.to_string()).unwrap_or_default(),
+            _ => self.ip.map_or_default(|ip| ip.to_string()),
         }
     }
 

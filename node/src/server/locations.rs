@@ -37,7 +37,7 @@ pub(super) fn take(data_dir: &Path) -> Vec<Location> {
     };
     let contents = read().ok();
     let current = contents.filter(|contents| clock::wall_ms().abs_diff(contents.time_ms) < LIFETIME_MS);
-    current.map(|contents| contents.locations).unwrap_or_default()
+    current.map_or_default(|contents| contents.locations)
 }
 
 #[cfg(test)]

@@ -232,7 +232,7 @@ impl TopicSnapshot {
         quorum_read: Option<&KeyState>,
         wall_ms: u64,
     ) -> bool {
-        let current = self.get(key).map(|entry| entry.state()).unwrap_or_default();
+        let current = self.get(key).map_or_default(|entry| entry.state());
         let state = watch::advance(&current, read, quorum_read, wall_ms);
         if state != current {
             self.replace(key, &state, wall_ms);
@@ -379,10 +379,7 @@ mod tests {
 
     /// Supersedes the key's value in the snapshot. An empty value is a delete.
     fn write(snapshot: &mut TopicSnapshot, key: &str, value: &'static str) {
-        let current = snapshot
-            .get(key.as_bytes())
-            .map(|entry| entry.state())
-            .unwrap_or_default();
+        let current = snapshot.get(key.as_bytes()).map_or_default(|entry| entry.state());
         let dot = Dot {
             actor: Actor {
                 incarnation: 1,

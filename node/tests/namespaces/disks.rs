@@ -170,9 +170,7 @@ fn flipped_bits_are_repaired_and_never_served() {
         assert_no_lost_writes(&client, &outcome.history).await;
         for key in &keys {
             let response = client.get(key).await;
-            let response = response
-                .map(|response| numbers(response.values()))
-                .unwrap_or_default();
+            let response = response.map_or_default(|response| numbers(response.values()));
             for node in world.placement("", key).await.0 {
                 let local = world.local("", node, key).await.versions;
                 assert_eq!(

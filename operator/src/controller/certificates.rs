@@ -10,7 +10,6 @@
 use std::{collections::BTreeSet, fmt, net::IpAddr};
 
 use dynamo_tls::rustls::{
-    crypto::ring,
     pki_types::{CertificateDer, PrivateKeyDer, pem::PemObject as _},
     sign::CertifiedKey,
 };
@@ -59,7 +58,7 @@ impl CertificatePair {
         let chain = chain.map_err(|error| format!("the certificate cannot be read: {error}"))?;
         let key = PrivateKeyDer::from_pem_slice(self.key.as_bytes())
             .map_err(|error| format!("the key cannot be read: {error}"))?;
-        CertifiedKey::from_der(chain, key, &ring::default_provider())
+        CertifiedKey::from_der(chain, key, &dynamo_tls::provider())
             .map_err(|error| format!("the certificate and the key do not match: {error}"))
     }
 }

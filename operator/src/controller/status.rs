@@ -164,8 +164,9 @@ pub fn status(
         restarts_since: old
             .restarts_since
             .or_else(|| Some(truncate_to_second(now).to_string())),
-        volume_size: Some(cluster.spec.storage.size.clone())
-            .filter(|_| plan.volumes_expanded)
+        volume_size: plan
+            .volumes_expanded
+            .then_some(cluster.spec.storage.size.clone())
             .or(old.volume_size),
         expanded_volume_size: cluster.expanded_volume_size.clone(),
         endpoint: Some(format!(

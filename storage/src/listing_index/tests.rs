@@ -154,7 +154,7 @@ proptest! {
             for bucket in ["a", "b", "ab", "none"] {
                 let query = IndexQuery {
                     bucket: Some(bucket.to_owned()),
-                    prefixes: PrefixSet::new([prefix.map(|byte| vec![byte].into()).unwrap_or_default()]),
+                    prefixes: PrefixSet::new([prefix.map_or_default(|byte| vec![byte].into())]),
                     hashes: 0..=u64::MAX,
                     after: after.clone(),
                 };

@@ -65,7 +65,7 @@ impl TlsDir {
         let info = CertificateInfo::parse(&String::from_utf8(certificate).unwrap());
         let step = loaded.map(|loaded| loaded.policy.step.name());
         SecurityStatus {
-            revision: loaded.map(|loaded| loaded.revision.clone()).unwrap_or_default(),
+            revision: loaded.map_or_default(|loaded| loaded.revision.clone()),
             step: step.unwrap_or_default().into(),
             certificate_not_after_s: info.map_or(0, |info| u64::try_from(info.not_after_s).unwrap()),
             rejected: self.rejected.clone(),

@@ -52,7 +52,7 @@ pub unsafe extern "C" fn getrandom(buffer: *mut c_void, length: usize, flags: c_
                     .wrapping_add(1_442_695_040_888_963_407),
             )
         };
-        let state = STATE.fetch_update(Relaxed, Relaxed, next).unwrap_or_default();
+        let state = STATE.try_update(Relaxed, Relaxed, next).unwrap_or_default();
         *byte = (state >> 56) as u8;
     }
     length.cast_signed()

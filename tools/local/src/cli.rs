@@ -143,10 +143,7 @@ impl Cli {
         let mut layout = self.requested_layout();
         layout.nodes = layout.nodes.or(self.regions.map(|_| regions::NODES_DEFAULT));
         let Layout { nodes, zones, .. } = layout.to_layout()?;
-        let prefix = self
-            .regions
-            .map(|count| format!("{count}-regions-"))
-            .unwrap_or_default();
+        let prefix = self.regions.map_or_default(|count| format!("{count}-regions-"));
         let dir = data_home().ok_or(DataDirError::NoHome)?;
         Ok(DataDir::Persistent(dir.join(format!(
             "dynamo-kubernetes/local/{prefix}{nodes}-nodes-{zones}-zones"

@@ -136,7 +136,7 @@ impl Console {
                 } else {
                     Pace::Unattended
                 };
-                report(Tour::new(&mut rings[0], ctl.clone(), pace).run().await);
+                let _ = report(Tour::new(&mut rings[0], ctl.clone(), pace).run().await);
                 Ok(())
             }
             Ok(Command::Apply(action, target)) => targets::apply(rings, action, &target)

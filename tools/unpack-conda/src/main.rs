@@ -16,8 +16,8 @@ fn main() -> anyhow::Result<()> {
     };
     let input = File::open(package).with_context(|| format!("cannot open {}", package.display()))?;
     let mut zip = zip::ZipArchive::new(input)?;
-    let name = zip.file_names().find(|name| name.starts_with("pkg-"));
-    let name = name.context("the package has no pkg-*.tar.zst")?.to_owned();
+    let name = zip.file_names().flatten().find(|name| name.starts_with("pkg-"));
+    let name = name.context("the package has no pkg-*.tar.zst")?.into_owned();
     let mut contents = tar::Archive::new(zstd::Decoder::new(zip.by_name(&name)?)?);
     for entry in contents.entries()? {
         let mut entry = entry?;

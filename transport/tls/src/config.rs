@@ -30,7 +30,11 @@ pub(crate) fn alpn_protocols() -> Vec<Vec<u8>> {
 
 /// Returns the crypto provider, with the cheapest cipher suite first. AES-128 is sufficient, and CPUs
 /// accelerate SHA-256 but rarely SHA-384, which rustls would prefer.
-pub(crate) fn provider() -> Arc<CryptoProvider> {
+#[expect(
+    deprecated,
+    reason = "the alternative with post-quantum key exchange, aws-lc-rs, takes minutes to build"
+)]
+pub fn provider() -> Arc<CryptoProvider> {
     Arc::new(CryptoProvider {
         cipher_suites: vec![
             cipher_suite::TLS13_AES_128_GCM_SHA256,

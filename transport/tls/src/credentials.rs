@@ -99,7 +99,7 @@ impl Credentials {
 
 /// Returns the trimmed text of an optional file, or an empty string if it is missing.
 fn text(files: &Files, name: &str) -> Result<String, SecurityFileError> {
-    let content = files.get(name).map(Vec::as_slice).unwrap_or_default();
+    let content = files.get(name).map_or_default(Vec::as_slice);
     Ok(files::text(name, content)?.trim().to_owned())
 }
 

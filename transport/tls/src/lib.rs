@@ -30,7 +30,7 @@ mod credentials;
 
 mod loaded;
 
-pub use config::{TlsRejection, connect, connect_and_await_acceptance, find_rejection};
+pub use config::{TlsRejection, connect, connect_and_await_acceptance, find_rejection, provider};
 pub use credentials::{CREDENTIALS_DIR, Credentials};
 pub use loaded::{CaKind, LoadedSecurity, RegionPort};
 pub use rustls;

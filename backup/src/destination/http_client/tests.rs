@@ -7,7 +7,6 @@ use std::{
     time::Duration,
 };
 
-use futures::TryStreamExt as _;
 use object_store::{
     ObjectStore as _,
     aws::{AmazonS3, AmazonS3Builder},
@@ -17,16 +16,19 @@ use tokio::{
     io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _},
     net::{TcpListener, TcpStream},
 };
-use tokio_rustls::{TlsAcceptor, rustls::ServerConfig};
+use tokio_rustls::{
+    TlsAcceptor,
+    rustls::{ServerConfig, crypto::CryptoProvider},
+};
 
 use super::*;
-use crate::{Error, Kind};
+use crate::{Error, Kind, destination::install_crypto_provider};
 
 /// Time limit for failing fast. `object_store` alone would retry for minutes.
 const FAIL_FAST_TIMEOUT: Duration = Duration::from_secs(5);
 
 fn store(endpoint: &str) -> AmazonS3 {
-    let _ = rustls::crypto::ring::default_provider().install_default();
+    install_crypto_provider();
     AmazonS3Builder::new()
         .with_http_connector(Connector("AWS_ENDPOINT"))
         .with_endpoint(endpoint)
@@ -228,8 +230,12 @@ async fn start_tls_server(is_ca: bool) -> SocketAddr {
     }
     let certificate = params.self_signed(&key).unwrap().der().clone();
     let key = rustls::pki_types::PrivateKeyDer::try_from(key.serialize_der()).unwrap();
-    let _ = rustls::crypto::ring::default_provider().install_default();
-    let config = ServerConfig::builder().with_no_client_auth();
+    install_crypto_provider();
+    let config = ServerConfig::builder_with_provider(Arc::clone(CryptoProvider::get_default().unwrap()));
+    let config = config
+        .with_safe_default_protocol_versions()
+        .unwrap()
+        .with_no_client_auth();
     let config = config.with_single_cert(vec![certificate], key).unwrap();
     let acceptor = TlsAcceptor::from(Arc::new(config));
     start(move |stream| {

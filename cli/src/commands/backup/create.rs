@@ -245,6 +245,7 @@ struct AttemptError {
 }
 
 impl BackupJob<'_> {
+    #[expect(clippy::result_large_err, reason = "a command makes at most two attempts")]
     async fn attempt(&self, resume: Option<&str>) -> Result<Backup, AttemptError> {
         let failed = |failure: Failure| AttemptError {
             failure,
@@ -344,7 +345,7 @@ impl BackupJob<'_> {
         lease.save().await.map_err(|error| backup_failed(&error))?;
         let previous = previous.map(|(_, previous)| previous);
         let abandoned = self.find_abandoned(backup, previous.as_ref()).await?;
-        let mut base = previous.map(|previous| previous.slices).unwrap_or_default();
+        let mut base = previous.map_or_default(|previous| previous.slices);
         base.extend(
             abandoned
                 .iter()

@@ -167,10 +167,7 @@ impl Driver {
             ..WriteOptions::default()
         };
         let last = self.found.get(key);
-        let (none, seen) = (
-            Context::none(),
-            last.map(|last| last.context.clone()).unwrap_or_default(),
-        );
+        let (none, seen) = (Context::none(), last.map_or_default(|last| last.context.clone()));
         let put = |written| as_found(line.value.clone().into(), written);
         let found = match line.call.as_str() {
             "get" => client.find(key).await?,

@@ -62,7 +62,7 @@ pub(crate) async fn bucket_names(api: &Api) -> BTreeSet<String> {
 /// Returns this node's part of the diagnostics.
 pub(crate) fn local(api: &Api, request: &DiagnoseRequest) -> DiagnoseResponse {
     let me = api.cluster.membership.me();
-    let member_id = me.map(|me| me.member.to_string()).unwrap_or_default();
+    let member_id = me.map_or_default(|me| me.member.to_string());
     let query = request.slow_requests.as_ref();
     let mut slow_requests = query.map_or_else(Vec::new, |query| api.metrics.slow_requests.find(query));
     for request in &mut slow_requests {

@@ -261,10 +261,7 @@ async fn plan_change(
     )?;
     let mut target_members = target.members.clone();
     target_members.sort_by(|a, b| a.id.cmp(&b.id));
-    let known_dead = transition
-        .next()
-        .map(|next| next.dead.clone())
-        .unwrap_or_default();
+    let known_dead = transition.next().map_or_default(|next| next.dead.clone());
     let unchanged = target_members == newest_ring.members()
         && target.partitions == newest_ring.partitions()
         && (dead.is_empty() || dead == known_dead);

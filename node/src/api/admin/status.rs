@@ -112,8 +112,7 @@ fn local(api: &Api) -> StatusResponse {
         state: state.into(),
         cluster_id: membership
             .cluster_id()
-            .map(|id| Bytes::copy_from_slice(&id.0))
-            .unwrap_or_default(),
+            .map_or_default(|id| Bytes::copy_from_slice(&id.0)),
         incarnation_generation: incarnation.generation,
         incarnation_id: incarnation.id,
         release: env!("CARGO_PKG_VERSION").to_owned(),
@@ -171,9 +170,7 @@ fn local(api: &Api) -> StatusResponse {
 /// Describes the condition that rules out `purpose`. Returns an empty string if none does.
 fn describe_blocker(replica: &LocalReplica, conditions: Conditions, purpose: Use) -> String {
     let blocker = conditions.blocker(purpose);
-    blocker
-        .map(|condition| replica.describe(condition))
-        .unwrap_or_default()
+    blocker.map_or_default(|condition| replica.describe(condition))
 }
 
 /// Returns the recovery status of this node's data, including its unreadable partitions.

@@ -215,8 +215,7 @@ impl Admin for AdminService {
                 .cluster
                 .membership
                 .me()
-                .map(|me| me.peer_address)
-                .unwrap_or_default(),
+                .map_or_default(|me| me.peer_address),
         }))
     }
 
@@ -308,8 +307,7 @@ impl Admin for AdminService {
             .cluster
             .membership
             .me()
-            .map(|me| me.member.to_string())
-            .unwrap_or_default();
+            .map_or_default(|me| me.member.to_string());
         let state = self.api.replica.records.load(&key).await.map_err(|error| {
             Failure::new(
                 Reason::CorruptRecord,
@@ -319,8 +317,7 @@ impl Admin for AdminService {
         Ok(Response::new(LocalGetResponse {
             versions: state
                 .as_ref()
-                .map(|state| convert::versions(state, self.api.cluster.clock.expired_until_ms()))
-                .unwrap_or_default(),
+                .map_or_default(|state| convert::versions(state, self.api.cluster.clock.expired_until_ms())),
             state: Some(replicas::replica_state(me, state.as_ref())),
         }))
     }

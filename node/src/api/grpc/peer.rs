@@ -184,7 +184,7 @@ impl Peer for PeerService {
                 cluster_time_ms,
                 ..GossipResponse::default()
             };
-        let sender = request.header.map(|header| header.member_id).unwrap_or_default();
+        let sender = request.header.map_or_default(|header| header.member_id);
         if let Ok(member) = MemberId::new(&sender) {
             self.api.cluster.peers.on_peer_activity([&member]);
         }

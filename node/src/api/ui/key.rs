@@ -91,7 +91,7 @@ async fn read_copies(api: &Api, key: &DataKey, everywhere: bool) -> Result<KeyJs
 
     let zone = |member: &MemberId| {
         let entry = api.cluster.membership.entry(member);
-        entry.map(|entry| entry.zone.to_string()).unwrap_or_default()
+        entry.map_or_default(|entry| entry.zone.to_string())
     };
     let with_values = super::mode(api).shows_values();
     Ok(KeyJson {
@@ -191,7 +191,7 @@ fn format_dot(dot: &Dot) -> String {
 
 fn version_to_json(dot: &Dot, sibling: &Sibling, live: bool, wall_ms: u64, with_values: bool) -> VersionJson {
     let value = sibling.value().filter(|_| live && with_values);
-    let (text, hex) = value.map(|value| preview(value)).unwrap_or_default();
+    let (text, hex) = value.map_or_default(|value| preview(value));
     VersionJson {
         dot: format_dot(dot),
         bytes: Number(sibling.value().map_or(0, |value| value.len() as u64)),

@@ -122,7 +122,7 @@ impl Membership {
             if known_id == Some(cluster_id) && entry.member == me.id && entry.zone == me.zone {
                 return Ok(false);
             }
-            let known_id = known_id.map(|known_id| known_id.to_string()).unwrap_or_default();
+            let known_id = known_id.map_or_default(|known_id| known_id.to_string());
             return Err(Failure::new(
                 Reason::AlreadyAssigned,
                 format!(

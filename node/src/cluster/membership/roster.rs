@@ -91,8 +91,7 @@ impl Membership {
             .lock()
             .view
             .as_ref()
-            .map(View::policy_conflicts)
-            .unwrap_or_default()
+            .map_or_default(View::policy_conflicts)
     }
 
     /// Returns a handshake response that has only the bucket policies.
@@ -109,7 +108,7 @@ impl Membership {
             policy_floor: view.policy_floor(),
             ..RegionHandshakeResponse::default()
         };
-        self.state.lock().view.as_ref().map(export).unwrap_or_default()
+        self.state.lock().view.as_ref().map_or_default(export)
     }
 
     /// Durably applies `change` to the roster, and merges the bucket policies in another region's handshake.

@@ -61,7 +61,7 @@ impl Peers {
         let Ok(mut client) = self.connect_within(address, timeout) else {
             return Ok(None);
         };
-        let request = cluster.map(probe_request).unwrap_or_default();
+        let request = cluster.map_or_default(probe_request);
         let Ok(result) = tokio::time::timeout(timeout, client.handshake(request)).await else {
             return Ok(None);
         };
@@ -100,7 +100,7 @@ impl Peers {
     ) -> Option<ClusterProbe> {
         let mut client = self.connect_within(address, self.call_timeout).ok()?;
         let handshake = client.handshake(HandshakeRequest {
-            joining_member_id: joining.map(MemberId::to_string).unwrap_or_default(),
+            joining_member_id: joining.map_or_default(MemberId::to_string),
             ..probe_request(cluster_id)
         });
         match tokio::time::timeout(self.call_timeout, handshake).await.ok()? {

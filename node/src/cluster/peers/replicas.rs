@@ -152,10 +152,7 @@ impl Peers {
     ) -> Result<WriteResponse, ReplicaFailure> {
         let request = WriteRequest {
             sync: options.sync,
-            hint_for: options
-                .hint_for
-                .map(|owner| owner.to_string())
-                .unwrap_or_default(),
+            hint_for: options.hint_for.map_or_default(|owner| owner.to_string()),
             receipt: encode_receipt(options.receipt),
             replaced: options.replaced.map(summary_to_proto),
             may_have_other_attempt: options.may_have_other_attempt,

@@ -216,8 +216,7 @@ impl Pager {
     fn token(&self) -> Bytes {
         self.last
             .as_ref()
-            .map(|position| position.as_bytes().clone())
-            .unwrap_or_default()
+            .map_or_default(|position| position.as_bytes().clone())
     }
 
     /// Sends the last page, and then the failure, if any. The page's token is empty only if the listing is

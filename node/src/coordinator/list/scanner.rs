@@ -203,7 +203,7 @@ impl ScanQuery {
             },
             hash_first: *hashes.start(),
             hash_last: *hashes.end(),
-            after: after.map(|after| after.as_bytes().clone()).unwrap_or_default(),
+            after: after.map_or_default(|after| after.as_bytes().clone()),
             limit: self.page_keys,
         };
         let response = if *member == self.me {

@@ -68,9 +68,7 @@ pub(crate) async fn query_members(
                 return local_copies(replica, key).await.unwrap_or_default();
             }
             let peer_response = send_query(&replica.cluster, member, query).await;
-            peer_response
-                .map(|peer_response| peer_response.copies)
-                .unwrap_or_default()
+            peer_response.map_or_default(|peer_response| peer_response.copies)
         }
     });
     join_all(requests).await.concat()

@@ -389,7 +389,7 @@ pub(super) async fn apply(
     let overwritten = if kind == WriteKind::ObservedLwwDelete && prepared.preassigned.is_none() {
         Box::pin(lww::prepare_delete(&coordinator.replica, &mut command)).await
     } else {
-        prepared.overwritten.take().map(|seen| *seen).unwrap_or_default()
+        prepared.overwritten.take().map_or_default(|seen| *seen)
     };
     let write = put::replicate(&coordinator.replica, rings, command, prepared, deadline).await?;
     let seen = if overwritten.is_empty() {

@@ -77,9 +77,10 @@ async fn run(
     sender: &ChangesSender,
 ) -> Result<ChangesResponse, Status> {
     let mut known: KnownHashes = known.keys.into_iter().zip(known.records).collect();
-    let ranges = request.ranges.chunks_exact(2);
+    let (ranges, _) = request.ranges.as_chunks();
     let mut remaining: Ranges = ranges
-        .map(|range| HashRange::all(&(range[0]..=range[1])))
+        .iter()
+        .map(|[first, last]| HashRange::all(&(*first..=*last)))
         .collect();
     let (sources, primaries) = request
         .ranges

@@ -274,9 +274,7 @@ impl RegionExchange<'_> {
             header: None,
             partition: self.partition.0,
             leaves,
-            after: after
-                .map(|position| position.as_bytes().clone())
-                .unwrap_or_default(),
+            after: after.map_or_default(|position| position.as_bytes().clone()),
         };
         Ok(match self.call(Request::TreeKeys(request)).await? {
             Some(Response::TreeKeys(response)) => anti_entropy::keys_to_event(response),

@@ -141,10 +141,8 @@ pub(crate) fn local_profile(replica: &LocalReplica) -> Result<RegionProfile, Fai
     Ok(RegionProfile {
         names: settings.names.clone(),
         cluster: ring.cluster_id(),
-        stage: roster.as_ref().map(|roster| roster.stage).unwrap_or_default(),
-        registrations: roster
-            .map(|roster| roster.registrations.clone())
-            .unwrap_or_default(),
+        stage: roster.as_ref().map_or_default(|roster| roster.stage),
+        registrations: roster.map_or_default(|roster| roster.registrations.clone()),
         factor: ring.factor(),
         partitions: ring.partitions(),
         grace_ms: replica.config.background.gc_grace_ms,

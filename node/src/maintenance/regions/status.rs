@@ -26,7 +26,7 @@ const SKEWED_MS: u64 = 1000;
 pub(crate) fn local(replica: &LocalReplica) -> Option<RegionsStatus> {
     let cluster = &replica.cluster;
     let (settings, roster) = (cluster.regions.settings(), cluster.membership.roster.get());
-    let stage = roster.as_ref().map(|roster| roster.stage).unwrap_or_default();
+    let stage = roster.as_ref().map_or_default(|roster| roster.stage);
     let removed: Vec<(&RegionName, &u64)> = roster.iter().flat_map(|roster| &roster.removed_ms).collect();
     if settings.is_none() && removed.is_empty() {
         return None;
@@ -34,8 +34,7 @@ pub(crate) fn local(replica: &LocalReplica) -> Option<RegionsStatus> {
     let partitions = cluster
         .rings
         .active()
-        .map(|rings| assigned_partitions(replica, &rings))
-        .unwrap_or_default();
+        .map_or_default(|rings| assigned_partitions(replica, &rings));
     let mut links: Vec<RegionLink> = cluster
         .regions
         .links()
@@ -59,10 +58,8 @@ pub(crate) fn local(replica: &LocalReplica) -> Option<RegionsStatus> {
         setting: setting.to_owned(),
     };
     Some(RegionsStatus {
-        region: settings
-            .map(|settings| settings.names.own().to_string())
-            .unwrap_or_default(),
-        database_id: stage.database().map(cluster_id_to_proto).unwrap_or_default(),
+        region: settings.map_or_default(|settings| settings.names.own().to_string()),
+        database_id: stage.database().map_or_default(cluster_id_to_proto),
         rejects_reads: replica.check_region_complete().is_err(),
         links,
         removed: removed.into_iter().map(to_removed).collect(),

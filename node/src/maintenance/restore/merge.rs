@@ -44,8 +44,7 @@ pub(crate) async fn run(replica: Arc<LocalReplica>) {
     loop {
         step_bytes = step_bytes.max(replica.restore.staged_size().1 / RECLAIM_STEPS);
         let result = step(&replica.lock_restore().await, &mut deleted).await;
-        *replica.restore.merge_error.lock() =
-            result.as_ref().err().map(ToString::to_string).unwrap_or_default();
+        *replica.restore.merge_error.lock() = result.as_ref().err().map_or_default(ToString::to_string);
         let threshold = if matches!(result, Ok(true)) {
             step_bytes
         } else {

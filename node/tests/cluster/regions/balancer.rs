@@ -50,7 +50,7 @@ impl Balancer {
         let (address, routes) = (listener.local_addr().unwrap(), Arc::<Mutex<Routes>>::default());
         let shared = Arc::clone(&routes);
         let task = tokio::spawn(async move {
-            for number in 0_usize.. {
+            for number in 0_usize..=usize::MAX {
                 let (client, _) = listener.accept().await.unwrap();
                 let routes = shared.lock();
                 if let Some(index) = number.checked_rem(routes.backends.len()) {

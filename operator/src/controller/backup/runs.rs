@@ -107,7 +107,7 @@ impl BackupRun {
             end: job_result(job),
             pod: pod.map(ResourceExt::name_any),
             pending_reason: pod.and_then(pending_reason),
-            output: pod.map(termination_message).unwrap_or_default(),
+            output: pod.map_or_default(termination_message),
         })
     }
 }

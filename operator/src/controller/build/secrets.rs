@@ -18,9 +18,7 @@ pub fn secret(cluster: &ValidatedCluster, write: &SecretWrite, existing: Option<
     let mut metadata = meta::owned(cluster, write.name.clone());
     metadata.uid = existing.map(|existing| existing.uid.clone());
     metadata.resource_version = existing.map(|existing| existing.resource_version.clone());
-    let mut annotations = existing
-        .map(|existing| existing.annotations.clone())
-        .unwrap_or_default();
+    let mut annotations = existing.map_or_default(|existing| existing.annotations.clone());
     annotations.extend(write.annotations.clone());
     metadata.annotations = Some(annotations);
     let files = write.files.iter();

@@ -201,8 +201,7 @@ impl RenewalBuilder<'_> {
         self.secrets
             .owned
             .get(secret)
-            .map(|stored| stored.files.clone())
-            .unwrap_or_default()
+            .map_or_default(|stored| stored.files.clone())
     }
 
     /// Declares the desired state of a Secret, and queues a write if the stored Secret differs.

@@ -69,7 +69,7 @@ impl<'a> Runner<'a> {
 
     /// Returns the output of the last failed attempt, or an empty string.
     pub(super) fn last_error(&self) -> String {
-        self.pod().map(outcome::termination_message).unwrap_or_default()
+        self.pod().map_or_default(outcome::termination_message)
     }
 
     /// Returns the end of the last attempt's log, or `None` while that attempt is running.

@@ -10,12 +10,7 @@ use crate::{
 
 /// Returns the condition, or `None` if no member has ever reported a fault. The reason is the first fault.
 pub(super) fn members_healthy(plan: &Plan<'_>, old: &[Condition]) -> Option<ConditionUpdate> {
-    let faults = |member: &MemberView<'_>| {
-        member
-            .report
-            .map(|report| report.conditions.faults())
-            .unwrap_or_default()
-    };
+    let faults = |member: &MemberView<'_>| member.report.map_or_default(|report| report.conditions.faults());
     let update = |truth, reason, message: String| {
         ConditionUpdate::new(conditions::MEMBERS_HEALTHY, truth, reason, message)
     };

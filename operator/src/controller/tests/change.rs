@@ -231,7 +231,7 @@ fn services_exclude_an_isolated_member_only_if_the_others_are_a_majority() {
         )
     };
     world.report("demo-c-0", |report| {
-        report.conditions = Condition::Isolated.into()
+        report.conditions = Condition::Isolated.into();
     });
     assert_eq!(changes(&world), json!({"demo-a-0": true, "demo-b-0": true}));
     world.make_unreachable("demo-b-0");

@@ -36,7 +36,7 @@ fn pvc_info(size: &str, capacity: &str) -> PvcInfo {
         resource_version: "5".into(),
         cluster_id: Some(UID.into()),
         size: Some(size.into()),
-        capacity: Some(capacity.into()).filter(|_| !capacity.is_empty()),
+        capacity: (!capacity.is_empty()).then_some(capacity.into()),
         bound: !capacity.is_empty(),
         pending: capacity.is_empty(),
         ..PvcInfo::default()

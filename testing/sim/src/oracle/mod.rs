@@ -331,10 +331,7 @@ impl Oracle {
             }
             let hash = self.keys.get(key).storage_key.hash();
             if owner.is_none() && !self.nodes[node].is_primary_of(hash) {
-                let known = before
-                    .as_ref()
-                    .map(|before| before.seen().clone())
-                    .unwrap_or_default();
+                let known = before.as_ref().map_or_default(|before| before.seen().clone());
                 self.nodes[node]
                     .transit_dots
                     .entry(hash)

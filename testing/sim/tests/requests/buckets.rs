@@ -168,7 +168,7 @@ fn listing_and_later_joiner_find_writes_of_a_former_policy() {
         .await;
         let progress = || async {
             let response = cluster.admin(3).transition(TransitionRequest::default()).await;
-            response.map(tonic::Response::into_inner).unwrap_or_default()
+            response.map_or_default(tonic::Response::into_inner)
         };
         wait_until("only the leaver reads from the old ring", || async {
             let progress = progress().await;

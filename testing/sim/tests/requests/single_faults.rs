@@ -148,8 +148,7 @@ impl Scenario {
             zone: self.cluster.zone(*index),
             replaces: replaced
                 .filter(|_| members.last() == Some(index))
-                .map(id)
-                .unwrap_or_default(),
+                .map_or_default(id),
             ..TargetMember::default()
         };
         let change = CommitRequest {

@@ -4,7 +4,7 @@ use dynamo_proto::peer::{
     Header, ReadRequest, ReadResponse, ReplicaRequests, ReplicaResponse,
     replica_request::Request as RequestBody, replica_response::Response as ResponseBody,
 };
-use futures::{StreamExt as _, task::noop_waker};
+use futures::task::noop_waker;
 
 use super::*;
 use crate::PeerProtocol;

@@ -45,7 +45,7 @@ impl Target {
             name: into.to_owned(),
             ..entry.clone()
         });
-        let request = renamed.as_ref().map(Bucket::to_request).unwrap_or_default();
+        let request = renamed.as_ref().map_or_default(Bucket::to_request);
         let backup_policy = request.bucket.unwrap_or_default();
         let has_limits = request.limits.is_some();
         let target = |policy: &Policy| Self {

@@ -249,8 +249,7 @@ fn inner_error(status: &Status) -> v1::Error {
         message: status.message().to_owned(),
         reason: find("ErrorInfo")
             .and_then(|value| tonic_types::pb::ErrorInfo::decode(value).ok())
-            .map(|info| info.reason)
-            .unwrap_or_default(),
+            .map_or_default(|info| info.reason),
         not_found: find("NotFound").and_then(|value| v1::NotFound::decode(value).ok()),
         outcome: find("WriteOutcome").and_then(|value| v1::WriteOutcome::decode(value).ok()),
     }
