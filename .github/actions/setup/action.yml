@@ -21,11 +21,25 @@ runs:
         apt-get install -y --no-install-recommends zstd
     - uses: actions/setup-go@v6
       with:
-        go-version: "1.26"
+        go-version: "1.27"
         cache: false
     - uses: actions/setup-node@v6
       with:
-        node-version: "20"
+        node-version: "26"
+    - uses: actions/setup-java@v5
+      with:
+        distribution: temurin
+        java-version: "25"
+    # The builds of actions/setup-python need a newer glibc than the container's.
+    - uses: astral-sh/setup-uv@v7
+    - name: Install Python and Maven
+      shell: bash
+      run: |
+        UV_PYTHON_BIN_DIR=/usr/local/bin uv python install --default 3.15
+        curl --fail --silent --show-error --location \
+          https://repo.maven.apache.org/maven2/org/apache/maven/apache-maven/3.10.3/apache-maven-3.10.3-bin.tar.gz |
+          tar -xz -C /opt
+        echo /opt/apache-maven-3.10.3/bin >>"$GITHUB_PATH"
     # Omits incremental compilation state and Docker's data, because a repository's caches share 10 GB.
     - uses: actions/cache@v5
       with:
