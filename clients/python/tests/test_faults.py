@@ -4,6 +4,7 @@ import asyncio
 import os
 import threading
 import time
+from collections.abc import Sequence
 from concurrent.futures import ThreadPoolExecutor
 
 import pytest
@@ -68,8 +69,8 @@ def test_a_frozen_endpoint_fails_no_call(
     # For each request to the frozen node, whether the client had marked the node as failed.
     are_probes: list[bool] = []
 
-    def record(self: Nodes, tried: dict[Node, int]) -> Node | None:
-        node = choose(self, tried)
+    def record(self: Nodes, tried: dict[Node, int], fallbacks: Sequence[Node] = ()) -> Node | None:
+        node = choose(self, tried, fallbacks)
         if node and str(node.address) == frozen:
             are_probes.append(node.skip_seconds > 0)
         return node
