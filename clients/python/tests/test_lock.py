@@ -1,15 +1,22 @@
 """Locks on a real cluster. The conformance vectors cover the protocol."""
 
 import asyncio
+import contextlib
 import subprocess
 import sys
+import threading
 from typing import Any
 
 import pytest
 
-from dynamo_kv import Unavailable
+from dynamo_kv import Client, Unavailable
+from dynamo_kv._driver import Driver
+from dynamo_kv._failures import Failure
 from dynamo_kv._lease import Lease
+from dynamo_kv._steps import Attempt
 from dynamo_kv.testing import Ring, new_bucket
+
+from .helpers import wait_until
 
 pytestmark = pytest.mark.usefixtures("time_limit", "long_timeouts")
 
@@ -86,3 +93,23 @@ def test_a_cancelled_holder_releases_the_lock(dynamo: Ring) -> None:
             assert not await kv.get_linearizable("job")
 
     asyncio.run(main())
+
+
+@pytest.mark.parametrize("is_lost", [False, True], ids=["released", "lost"])
+def test_a_failing_renewal_ends_with_the_lock(dynamo: Ring, monkeypatch: pytest.MonkeyPatch, is_lost: bool) -> None:
+    send, renewers = Driver._attempt, []
+
+    def fail_renewals(self: Driver, attempt: Attempt) -> object:
+        if (thread := threading.current_thread()).name != "dynamo-kv-lock":
+            return send(self, attempt)
+        renewers.append(thread)
+        return Failure("UNAVAILABLE", "injected by the test")
+
+    monkeypatch.setattr(Driver, "_attempt", fail_renewals)
+    kv = Client(new_bucket(), timeout=600, routing=False)
+    with contextlib.suppress(Unavailable), kv.lock("job", ttl=6) as lock:
+        wait_until(lambda: renewers)
+        if is_lost:
+            assert lock.wait_lost(60)
+            wait_until(lambda: not renewers[0].is_alive())
+    wait_until(lambda: not renewers[0].is_alive())

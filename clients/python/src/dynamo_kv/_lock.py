@@ -10,6 +10,7 @@ from ._clock import monotonic
 from ._driver import Driver
 from ._errors import Error
 from ._lease import Lease
+from ._steps import Steps
 from ._watch import WatchState
 
 
@@ -36,9 +37,16 @@ class Lock:
 
     def _keep_alive(self, driver: Driver, released: threading.Event) -> None:
         while not self.is_lost and not released.wait(self._lease.renew_at - monotonic()):
-            driver.run(self._lease.renew())
+            driver.run(self._renew(released))
             with self._renewed:
                 self._renewed.notify_all()
+
+    def _renew(self, released: threading.Event) -> Steps[None]:
+        """Runs one renewal, and cancels its remaining retries once the lock is released or lost."""
+        with contextlib.closing(self._lease.renew()) as steps, contextlib.suppress(StopIteration):
+            step = next(steps)
+            while not (released.is_set() or self.is_lost):
+                step = steps.send((yield step))
 
 
 @contextmanager
