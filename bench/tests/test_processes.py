@@ -30,16 +30,19 @@ with tempfile.TemporaryFile() as file:
         getattr(os, input())(file)
         print("synced", flush=True)
 """
+# Calls preadv2 through ctypes, because portable builds of Python lack `os.RWF_NOWAIT`.
 READ_A_TABLE = """
-import os, tempfile, time
+import ctypes, errno, os, tempfile, time
+RWF_NOWAIT = 8
 with tempfile.NamedTemporaryFile(suffix=".sst") as file:
     for call in (lambda: os.pread(file.fileno(), 1, 0), lambda: os.fdatasync(file)):
         started = time.monotonic()
         call()
         print(time.monotonic() - started)
-    try:
-        os.preadv(file.fileno(), [bytearray(1)], 0, os.RWF_NOWAIT)
-    except BlockingIOError:
+    buffer = ctypes.create_string_buffer(1)
+    iovec = (ctypes.c_size_t * 2)(ctypes.addressof(buffer), len(buffer))
+    result = ctypes.CDLL(None, use_errno=True).preadv2(file.fileno(), iovec, 1, ctypes.c_long(0), RWF_NOWAIT)
+    if (result, ctypes.get_errno()) == (-1, errno.EAGAIN):
         print("uncached")
 """
 
