@@ -48,9 +48,7 @@ runs:
           /usr/local/cargo/registry/cache
           /cache/tools
           /cache/rocksdb
-          /cache/build/*/.fingerprint
           /cache/build/*/build
-          /cache/build/*/deps
         key: >-
           ${{ inputs.cache }}-${{ runner.arch }}-${{ hashFiles('Cargo.lock', 'Cargo.toml', '.cargo/*',
           'rust-toolchain.toml', 'scripts/tools.txt', 'e2e/kind/tools/go.sum') }}

@@ -122,18 +122,12 @@ impl UserEnvironment {
     /// Removes the build artifacts of the workspace crates and the user's application. Most were built from
     /// temporary directories, so they would accumulate and never be reused.
     fn remove_artifacts(&self) {
-        for dir in ["deps", "build", ".fingerprint"] {
-            for entry in fs::read_dir(self.cache_dir.join("target/debug").join(dir)).unwrap() {
-                let path = entry.unwrap().path();
-                let name = path.file_name().unwrap().to_string_lossy();
-                if !name.contains("dynamo") && !name.contains("shop") {
-                    continue;
-                }
-                if path.is_dir() {
-                    fs::remove_dir_all(&path).unwrap();
-                } else {
-                    fs::remove_file(&path).unwrap();
-                }
+        // Cargo has one directory per package.
+        for entry in fs::read_dir(self.cache_dir.join("target/debug/build")).unwrap() {
+            let path = entry.unwrap().path();
+            let name = path.file_name().unwrap().to_string_lossy();
+            if name.contains("dynamo") || name.contains("shop") {
+                fs::remove_dir_all(&path).unwrap();
             }
         }
     }
