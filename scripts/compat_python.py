@@ -17,6 +17,11 @@ ALLOWED = {
     ("dynamo_kv._client.Watch.__init__", "PARAMETER_ADDED_REQUIRED", "state"),
     ("dynamo_kv._async_client.AsyncWatch.__init__", "PARAMETER_REMOVED", "watching"),
     ("dynamo_kv._async_client.AsyncWatch.__init__", "PARAMETER_ADDED_REQUIRED", "state"),
+    # The default is now a constant with the same value.
+    ("dynamo_kv._client.Client.watch", "PARAMETER_CHANGED_DEFAULT", "silence"),
+    ("dynamo_kv._client.Client.watch_prefix", "PARAMETER_CHANGED_DEFAULT", "silence"),
+    ("dynamo_kv._async_client.AsyncClient.watch", "PARAMETER_CHANGED_DEFAULT", "silence"),
+    ("dynamo_kv._async_client.AsyncClient.watch_prefix", "PARAMETER_CHANGED_DEFAULT", "silence"),
 }
 
 
