@@ -168,7 +168,7 @@ async fn run_under_load(
                 "--duration=15s",
             ];
             let (_, output) = dynamoctl(cluster, "default", &bench).await?;
-            let report = output.find('{').map(|at| &output[at..]).unwrap_or_default();
+            let report = output.find('{').map_or_default(|at| &output[at..]);
             let report: Value = serde_json::from_str(report).with_context(|| output.clone())?;
             ensure!(report["errors"] == json!([]), "{output}");
             let operations = report["operations"].as_array().into_iter().flatten();

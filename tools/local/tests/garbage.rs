@@ -83,7 +83,7 @@ async fn disk_usage_levels_off_under_sustained_writes_of_expiring_keys() {
                     ..WriteOptions::default()
                 },
             );
-            for number in 0_u64.. {
+            for number in 0..=u64::MAX {
                 let put = client.put_with(format!("{writer}-{number}"), value.clone(), &context, &options);
                 // A write that timed out has usually been applied.
                 let is_rejected = put
