@@ -307,7 +307,10 @@ fn auth_hint(reason: &str) -> Option<&'static str> {
             "ca.crt in the --credentials directory must be this cluster's CA, and the node's host name \
              must match its certificate; behind a port-forward, use localhost"
         }
-        "NO_TLS" => "prefix the address with http:// if the cluster does not use TLS, and check the port",
+        "NO_TLS" => {
+            "prefix the address with http:// if the cluster does not use TLS; otherwise check the port, and that \
+             the node has --security-dir"
+        }
         "TLS_REQUIRED" => {
             "pass --credentials with a directory that contains the cluster's ca.crt and your token"
         }

@@ -282,13 +282,15 @@ impl BucketPolicy {
         self.ttl_ms.map(|ttl_ms| wall_ms.saturating_add(ttl_ms))
     }
 
-    /// Returns this policy as the replacement of `current` at `wall_ms`, which records the removal of a TTL.
+    /// Returns this policy as the replacement of `current` at `wall_ms`, which records the removal of a TTL. A later
+    /// [`Self::ttl_removed_ms`] than that of `current` requests that the removal be recorded again.
     #[must_use]
     pub fn replacing(self, current: &Self, wall_ms: u64) -> Self {
-        self.with_ttl_removed_at(match current.ttl_ms {
-            Some(_) => wall_ms.saturating_add(TTL_REMOVAL_DELAY_MS),
-            None => current.ttl_removed_ms,
-        })
+        if current.ttl_ms.is_some() || self.ttl_removed_ms > current.ttl_removed_ms {
+            self.with_ttl_removed_at(wall_ms.saturating_add(TTL_REMOVAL_DELAY_MS))
+        } else {
+            self.with_ttl_removed_at(current.ttl_removed_ms)
+        }
     }
 
     /// Sets [`Self::ttl_removed_ms`] to `time_ms`, rounded up, unless the policy has a TTL.

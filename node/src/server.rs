@@ -181,7 +181,7 @@ pub async fn start_on<H: Host>(host: H, config: Config) -> anyhow::Result<Runnin
         releases::check_members_of(&peers, view, &config.seeds, host.formats().oldest).await?;
         listeners = Listeners::bind(&*host, &config).await?;
     }
-    let unconfirmed = plaintext::check_members(&config, &stores.data, &peers).await?;
+    let plaintext_check = plaintext::PlaintextCheck::start(&config, &stores.data, &peers).await?;
     let client_address = advertised_address(&config, &listeners.client)?;
     let qualified = address::qualify(&client_address, dynamo_tls::dns::cluster_domain, |name, alias| {
         security.can_serve_alias(name, alias)
@@ -218,8 +218,8 @@ pub async fn start_on<H: Host>(host: H, config: Config) -> anyhow::Result<Runnin
         tasks: Supervisor::default(),
     };
     running.serve(listeners)?;
-    if let Some(view) = unconfirmed {
-        plaintext::keep_checking(&running, view);
+    if let Some(check) = plaintext_check {
+        check.continue_in(&running);
     }
     running.publish_addresses()?;
     Ok(running)

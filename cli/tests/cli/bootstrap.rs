@@ -156,17 +156,20 @@ async fn join_rejects_the_id_of_a_running_member() {
 }
 
 #[tokio::test]
-async fn bootstrap_without_tls_is_rejected_if_a_member_requires_tls() {
+async fn bootstrap_and_join_without_tls_are_rejected_if_a_member_requires_tls() {
     let secured = ring_with(1, 1, 1, 8, |settings| settings.tls = true);
     let (secured, node) = tokio::join!(secured, ManualNode::start());
     let peer = secured.nodes()[0].addresses().peer;
-    let output = node
-        .run(&format!("{BOOTSTRAP} --factor 2 --member n2,zone=b,peer={peer}"))
-        .await;
-    assert!(
-        output.code == 1 && output.stderr.contains("--security-dir"),
-        "{output}"
-    );
+    for line in [
+        format!("{BOOTSTRAP} --factor 2 --member n2,zone=b,peer={peer}"),
+        format!("join --cluster-id {CLUSTER_ID} --member-id n1 --seed {peer}"),
+    ] {
+        let output = node.run(&line).await;
+        assert!(
+            output.code == 1 && output.stderr.contains("--security-dir"),
+            "{output}"
+        );
+    }
 }
 
 #[tokio::test]

@@ -88,19 +88,26 @@ async fn restores_do_not_undo_the_removal_of_a_ttl() {
         run(&old, line).await;
     }
 
+    let assert_update_removes_expiry = async |ring: &LocalRing, bucket: &str| {
+        assert!(
+            expires(ring, bucket, "before").await,
+            "{bucket}: an idle value keeps its expiry"
+        );
+        run(ring, &format!("-b {bucket} update counter before")).await;
+        assert!(!expires(ring, bucket, "before").await, "{bucket}");
+    };
+
     run(&new, &format!("backup restore {path}/2")).await;
-    for (key, expected) in [("before", false), ("after", true)] {
-        run(&new, &format!("-b views update counter {key}")).await;
-        assert_eq!(expires(&new, "views", key).await, expected, "{key}");
-    }
+    assert_update_removes_expiry(&new, "views").await;
+    run(&new, "-b views update counter after").await;
+    assert!(expires(&new, "views", "after").await);
 
     // The removal is recorded only in the backup.
     run(&old, &format!("backup restore {path}/2 --only views --into copy")).await;
-    assert!(!expires(&old, "copy", "before").await);
-    assert!(expires(&old, "copy", "after").await);
+    assert_update_removes_expiry(&old, "copy").await;
 
     // The removal is recorded only in the cluster.
     run(&old, "-b views delete before").await;
     run(&old, &format!("backup restore {path}/1 --only views")).await;
-    assert!(!expires(&old, "views", "before").await);
+    assert_update_removes_expiry(&old, "views").await;
 }

@@ -45,12 +45,26 @@ pub struct OutdatedMembers {
 /// reason why a running node has rejected the probe.
 pub(crate) type Probe = (String, Result<Option<u32>, String>);
 
-/// Probes the other members in the stored `view`, and also `seeds`, because addresses may have changed.
-pub(crate) async fn probe_members(peers: &Peers, view: &View, seeds: &[String]) -> Vec<Probe> {
+/// Probes the stored addresses of the other `members`, and also `seeds`, because addresses may have changed.
+pub(crate) async fn probe_members(
+    peers: &Peers,
+    cluster: ClusterId,
+    members: &[String],
+    seeds: &[String],
+) -> Vec<Probe> {
+    probe(
+        peers,
+        Some(cluster),
+        [members, seeds].concat(),
+        STARTUP_PROBE_TIMEOUT,
+    )
+    .await
+}
+
+/// Returns the peer addresses of the other members in `view`.
+pub(crate) fn other_addresses(view: &View) -> Vec<String> {
     let others = view.members().filter(|entry| entry.member != view.me().member);
-    let mut addresses: Vec<String> = others.map(|entry| entry.peer_address.clone()).collect();
-    addresses.extend_from_slice(seeds);
-    probe(peers, Some(view.cluster_id()), addresses, STARTUP_PROBE_TIMEOUT).await
+    others.map(|entry| entry.peer_address.clone()).collect()
 }
 
 /// Checks the releases of the members that [`probe_members`] finds.
@@ -64,7 +78,7 @@ pub(crate) async fn check_members_of(
     seeds: &[String],
     needed: u32,
 ) -> anyhow::Result<()> {
-    let probes = probe_members(peers, view, seeds).await;
+    let probes = probe_members(peers, view.cluster_id(), &other_addresses(view), seeds).await;
     if let Some(members) = list_outdated(&probes, needed) {
         return Err(OutdatedMembers { members, needed }.into());
     }

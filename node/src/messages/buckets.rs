@@ -40,7 +40,7 @@ pub(crate) fn policy_from_proto(proto: &Bucket) -> Result<BucketPolicy, Failure>
     if proto.ttl_ms > TTL_MS_MAX {
         Limit::AdminArgument.record();
     }
-    Ok(BucketPolicy {
+    let policy = BucketPolicy {
         name: convert::bucket_name(&proto.name)?.to_owned(),
         version: 0,
         n: non_zero(proto.replicas),
@@ -50,7 +50,8 @@ pub(crate) fn policy_from_proto(proto: &Bucket) -> Result<BucketPolicy, Failure>
         ttl_ms: (proto.ttl_ms > 0).then_some(proto.ttl_ms),
         ttl_removed_ms: 0,
         read_repair,
-    })
+    };
+    Ok(policy.with_ttl_removed_at(proto.ttl_removed_ms))
 }
 
 pub(crate) fn policy_to_proto(policy: &BucketPolicy) -> Bucket {

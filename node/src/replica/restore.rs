@@ -252,9 +252,7 @@ fn policies_of(restore: &Restore) -> Vec<(BucketPolicy, BucketLimits)> {
     let decode = |bytes: &Bytes| {
         let request = SetBucketRequest::decode(bytes.clone()).ok()?;
         let limits = limits_from_proto(&request.limits.unwrap_or_default());
-        let bucket = request.bucket?;
-        let policy = policy_from_proto(&bucket).ok()?;
-        Some((policy.with_ttl_removed_at(bucket.ttl_removed_ms), limits))
+        Some((policy_from_proto(&request.bucket?).ok()?, limits))
     };
     restore.backup.buckets.iter().filter_map(decode).collect()
 }

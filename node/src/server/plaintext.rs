@@ -1,8 +1,9 @@
-//! Decides whether a node without a security directory may run.
+//! Decides whether a node without a security directory may run, if its data directory does not record that, as
+//! after an upgrade from a release without markers.
 
 use std::{sync::Arc, time::Duration};
 
-use dynamo_core::membership::View;
+use dynamo_core::types::ClusterId;
 use dynamo_storage::{Store, metadata, run_blocking};
 
 use super::RunningNode;
@@ -12,56 +13,81 @@ use crate::{
     security::tls_marker,
 };
 
-const PROBE_INTERVAL: Duration = Duration::from_millis(500);
+const PROBE_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Probes the other members if the data directory does not record whether the cluster requires TLS, as after an
-/// upgrade from a release without markers. If no member responds, returns the view to pass to [`keep_checking`].
-///
-/// # Errors
-/// If a member requires TLS, and none accepts plaintext.
-pub(super) async fn check_members(
-    config: &Config,
-    store: &Arc<dyn Store>,
-    peers: &Peers,
-) -> anyhow::Result<Option<View>> {
-    if !tls_marker::applies_to(config) || !tls_marker::is_missing(&config.data_dir) {
-        return Ok(None);
-    }
-    let store = Arc::clone(store);
-    match run_blocking(store.is_blocking(), move || metadata::peek_view(&*store)).await? {
-        Some(view) if !is_accepted(config, peers, &view).await? => return Ok(Some(view)),
-        _ => tls_marker::update(&config.data_dir, false),
-    }
-    Ok(None)
+/// A check that needs every member to accept plaintext, because several nodes can lack the directory by mistake.
+pub(super) struct PlaintextCheck {
+    cluster_id: ClusterId,
+    /// The peer addresses of the members that have not responded.
+    pending: Vec<String>,
 }
 
-/// Probes the members of `view` until one responds, and stops the node if that member requires TLS.
-pub(super) fn keep_checking(node: &RunningNode, view: View) {
-    let (api, shutdown) = (Arc::clone(&node.api), node.tasks.shutdown.clone());
-    let check = Box::pin(async move {
-        while !is_accepted(&api.config, &api.cluster.peers, &view).await? {
-            tokio::time::sleep(PROBE_INTERVAL).await;
+impl PlaintextCheck {
+    /// Probes the other members once, if necessary. Returns the check if it has no result yet.
+    ///
+    /// # Errors
+    /// If a member or a seed requires TLS.
+    pub(super) async fn start(
+        config: &Config,
+        store: &Arc<dyn Store>,
+        peers: &Peers,
+    ) -> anyhow::Result<Option<Self>> {
+        if !tls_marker::applies_to(config) || !tls_marker::is_missing(&config.data_dir) {
+            return Ok(None);
         }
-        tls_marker::update(&api.config.data_dir, false);
-        std::future::pending().await
-    });
-    node.tasks
-        .spawn_server("TLS check", shutdown.clone(), async move {
-            shutdown.run_until_cancelled(check).await.unwrap_or(Ok(()))
-        });
-}
+        let store = Arc::clone(store);
+        let Some(view) = run_blocking(store.is_blocking(), move || metadata::peek_view(&*store)).await?
+        else {
+            tls_marker::update(&config.data_dir, false);
+            return Ok(None);
+        };
+        let mut check = Self {
+            cluster_id: view.cluster_id(),
+            pending: releases::other_addresses(&view),
+        };
+        Ok((!check.probe(config, peers).await?).then_some(check))
+    }
 
-/// Returns true if another member accepts plaintext or there is none, and false if none responds.
-async fn is_accepted(config: &Config, peers: &Peers, view: &View) -> anyhow::Result<bool> {
-    let probes = releases::probe_members(peers, view, &config.seeds).await;
-    if probes.iter().any(|(_, result)| matches!(result, Ok(Some(_)))) {
-        return Ok(true);
-    }
-    if let Some((address, _)) = probes.iter().find(|(_, result)| result.is_err()) {
-        anyhow::bail!(
-            "cannot start without --security-dir: the member at {address} requires TLS, and every client could \
-             read and write this node's data. Pass --security-dir, or stop all members to disable security"
+    /// Continues the check while the node runs, and stops the node if a member requires TLS.
+    pub(super) fn continue_in(mut self, node: &RunningNode) {
+        tracing::warn!(
+            members = ?self.pending,
+            "serving without TLS; the node exits if one of these members turns out to require TLS"
         );
+        let (api, shutdown) = (Arc::clone(&node.api), node.tasks.shutdown.clone());
+        let check = Box::pin(async move {
+            while !self.probe(&api.config, &api.cluster.peers).await? {
+                tokio::time::sleep(PROBE_INTERVAL).await;
+            }
+            std::future::pending().await
+        });
+        node.tasks
+            .spawn_server("TLS check", shutdown.clone(), async move {
+                shutdown.run_until_cancelled(check).await.unwrap_or(Ok(()))
+            });
     }
-    Ok(view.members().all(|entry| entry.member == view.me().member))
+
+    /// Probes the pending members, and returns true if all have accepted plaintext. Records a result in the data
+    /// directory.
+    async fn probe(&mut self, config: &Config, peers: &Peers) -> anyhow::Result<bool> {
+        for (address, result) in
+            releases::probe_members(peers, self.cluster_id, &self.pending, &config.seeds).await
+        {
+            match result {
+                Ok(None) => {}
+                Ok(Some(_)) => self.pending.retain(|pending| *pending != address),
+                Err(_) => {
+                    tls_marker::update(&config.data_dir, true);
+                    anyhow::bail!(
+                        "cannot start without --security-dir: the member at {address} requires TLS, and every client \
+                         could read and write this node's data. Pass --security-dir"
+                    );
+                }
+            }
+        }
+        if self.pending.is_empty() {
+            tls_marker::update(&config.data_dir, false);
+        }
+        Ok(self.pending.is_empty())
+    }
 }

@@ -58,7 +58,7 @@ const COSTS: &[Cost] = &[
     ("write system calls",        [     8,      8,      3],   0),
     ("waits for events",          [     3,      3,      3],   0),
     ("allocations",               [   162,    163,     54],   1),
-    ("bytes allocated",           [ 63769,  69471,  17649], 200),
+    ("bytes allocated",           [ 63337,  69039,  17417], 200),
 ];
 
 /// A row of [`COSTS`]: the figure's name, its values (put of a new key, overwriting put with a context, get),

@@ -7,7 +7,12 @@
 //! A damaged file loses only its unreadable records, and a value that is too large or of another type only
 //! its own key. The rest is still restored.
 
-use std::{collections::HashSet, process::ExitCode, time::Duration};
+use std::{
+    collections::HashSet,
+    process::ExitCode,
+    sync::atomic::{AtomicBool, Ordering::Relaxed},
+    time::Duration,
+};
 
 use bytes::Bytes;
 use dynamo_backup::{Record, Slice, restore::Restorer};
@@ -244,10 +249,14 @@ pub(super) async fn restore_bucket(
         prefix: prefix.as_bytes(),
         missing: &missing,
         target: &target,
+        predates_ttl_removal: false.into(),
     };
     let total = Box::pin(restorer.all_slices(source, cluster.as_ref(), output)).await?;
     if total.is_empty() {
         missing.explain(&source.backup)?;
+    }
+    if restorer.predates_ttl_removal.load(Relaxed) {
+        retry_if_changed(|| target::repeat_ttl_removal(global, into)).await?;
     }
     retry_if_changed(|| target.restore_limits(global, output)).await?;
     for key in &total.omitted {
@@ -315,6 +324,8 @@ struct BucketRestorer<'a> {
     prefix: &'a [u8],
     missing: &'a NoMatchHints<'a>,
     target: &'a Target,
+    /// True if a value has an expiry from before the bucket's TTL was removed.
+    predates_ttl_removal: AtomicBool,
 }
 
 impl BucketRestorer<'_> {
@@ -410,14 +421,13 @@ impl BucketRestorer<'_> {
         }
         // Nodes of earlier releases return `NO_EXPIRY_MS` to clients, so send it only where it is needed.
         let no_expiry = self.target.may_have_ttl.then_some(NO_EXPIRY_MS);
-        // Like an update, the restore removes an expiry from a removed TTL. Later updates could not, because the
-        // restored value counts as written now.
-        let keeps_expiry = !has_expiry_from_before(&state, self.target.ttl_removed_ms, now_ms);
-        let expiry = |original: Option<u64>| original.filter(|_| keeps_expiry).or(no_expiry);
+        if has_expiry_from_before(&state, self.target.ttl_removed_ms, now_ms) {
+            self.predates_ttl_removal.store(true, Relaxed);
+        }
         let plain = visible.plain.iter().filter_map(|(_, sibling)| {
             Some(Content::Plain(Plain {
                 value: sibling.value()?.clone(),
-                expires_at_ms: expiry(sibling.expires_at_ms),
+                expires_at_ms: sibling.expires_at_ms.or(no_expiry),
                 sibling: true,
                 ..Plain::default()
             }))
@@ -430,7 +440,7 @@ impl BucketRestorer<'_> {
         let typed = visible.typed.filter(|_| contents.is_empty());
         contents.extend(typed.map(|view| Content::Typed {
             value: from_view(view),
-            expires_at_ms: expiry(visible.typed_expires_at_ms),
+            expires_at_ms: visible.typed_expires_at_ms.or(no_expiry),
         }));
         Ok(Some(BackedUpKey {
             desired: DesiredKey::exact(position.key(), contents),

@@ -45,30 +45,35 @@ pub(crate) async fn check_bootstrap(
 /// Checks that this node may join the cluster `cluster_id` as `member`, through the seeds at `addresses`.
 ///
 /// # Errors
-/// FOREIGN_CLUSTER if a seed belongs to another cluster, and none to this one. NAMESAKE if another node is running
-/// as `member`.
+/// FOREIGN_CLUSTER if a seed belongs to another cluster or has other TLS settings, and none belongs to this one.
+/// NAMESAKE if another node is running as `member`.
 pub(crate) async fn check_join(
     cluster: &Cluster,
     cluster_id: ClusterId,
     member: &MemberId,
     addresses: &[String],
 ) -> Result<(), Failure> {
-    let (mut has_member, mut foreign, mut existing) = (false, None, BTreeSet::new());
+    let (mut has_member, mut rejection, mut existing) = (false, None, BTreeSet::new());
     for (address, response) in probe(cluster, cluster_id, addresses, Some(member)).await {
         match response {
             ClusterProbe::Member { existing_address } => {
                 has_member = true;
                 existing.extend(existing_address);
             }
-            ClusterProbe::Foreign => foreign = Some(address),
-            ClusterProbe::TlsMismatch(_) => {}
+            ClusterProbe::Foreign => {
+                rejection = Some(format!(
+                    "the seed at {address} belongs to another cluster than {cluster_id}; use the cluster ID that \
+                     `dynamoctl ring` shows at a member, or correct the seed"
+                ));
+            }
+            ClusterProbe::TlsMismatch(cause) => {
+                rejection = Some(format!(
+                    "cannot connect to the seed at {address}: {cause}. Check --security-dir on both nodes"
+                ));
+            }
         }
     }
-    if let Some(address) = foreign.filter(|_| !has_member) {
-        let message = format!(
-            "the seed at {address} belongs to another cluster than {cluster_id}; use the cluster ID that `dynamoctl \
-             ring` shows at a member, or correct the seed"
-        );
+    if let Some(message) = rejection.filter(|_| !has_member) {
         return Err(Failure::new(Reason::ForeignCluster, message));
     }
     // A seed can take seconds to notice that a member has stopped.

@@ -1,7 +1,7 @@
 //! Tests of a forgotten security directory, and of a certificate for the wrong name.
 
 use dynamo_local::certificates::CertificateAuthority;
-use dynamo_test_support::within_deadline;
+use dynamo_test_support::{until_ok, within_deadline};
 
 use super::{Operator, node_identity, single_tls_node};
 use crate::harness::{Cluster, ClusterSpec};
@@ -25,46 +25,53 @@ async fn member_of_a_tls_cluster_does_not_start_without_its_security_directory()
 
 /// The previous release writes no marker file.
 #[tokio::test(flavor = "multi_thread")]
-async fn member_without_a_marker_does_not_run_in_plaintext_if_its_peers_require_tls() {
+async fn members_without_a_marker_do_not_run_in_plaintext_if_a_peer_requires_tls() {
     let peers = CertificateAuthority::new("nodes").unwrap();
     let operator = Operator::new(&[&peers], &[]);
     operator.write_node_dir("require", &node_identity(&peers), &[&peers]);
     let spec = ClusterSpec {
         security: Some(operator.path()),
-        ..ClusterSpec::fast(2, 1).with_factor(2)
+        ..ClusterSpec::fast(3, 1)
     };
     let mut cluster = Cluster::start(spec).await;
-    cluster.stop_node(0).await;
-    std::fs::remove_file(cluster.dir(0).join("requires-tls")).unwrap();
+    cluster.keep_ports = true;
     let any_port = ([127, 0, 0, 1], 0).into();
-    let config = dynamo_node::Config {
-        data_dir: cluster.dir(0).to_owned(),
+    let configs = [0, 1].map(|index| dynamo_node::Config {
+        data_dir: cluster.dir(index).to_owned(),
         listen: dynamo_node::config::ListenConfig {
             client: any_port,
-            peer: any_port,
+            peer: cluster.node(index).peer,
             admin: any_port,
             http: any_port,
         },
         ..dynamo_node::Config::default()
+    });
+    let start_without_marker = async |index: usize| {
+        std::fs::remove_file(configs[index].data_dir.join("requires-tls")).unwrap();
+        // The tasks of a stopped node may briefly hold its store or its port.
+        let start = async || match dynamo_node::start(configs[index].clone()).await {
+            Err(error) if !error.to_string().contains("--security-dir") => Err(error.to_string()),
+            result => Ok(result),
+        };
+        until_ok("the node opens its store", start).await
     };
-    let error = dynamo_node::start(config.clone())
-        .await
-        .err()
-        .unwrap()
-        .to_string();
+    cluster.stop_node(0).await;
+    let error = start_without_marker(0).await.err().unwrap().to_string();
     assert!(
         error.starts_with("cannot start without --security-dir: the member at"),
         "{error}"
     );
 
-    // In an upgrade with a full stop, the first node starts before its peers.
-    cluster.keep_ports = true;
+    // In an upgrade with a full stop, two nodes with the same mistake start before the third.
     cluster.stop_node(1).await;
-    let mut node = dynamo_node::start(config).await.unwrap();
-    cluster.start_node(1).await;
-    let reason = within_deadline("the node stops", node.wait_for_exit_reason()).await;
-    assert!(format!("{reason:?}").contains("requires TLS"), "{reason:?}");
-    assert!(!cluster.dir(0).join("allows-plaintext").exists());
+    cluster.stop_node(2).await;
+    let nodes = [start_without_marker(0).await, start_without_marker(1).await];
+    cluster.start_node(2).await;
+    for (index, node) in nodes.into_iter().enumerate() {
+        let reason = within_deadline("the node stops", node.unwrap().wait_for_exit_reason()).await;
+        assert!(format!("{reason:?}").contains("requires TLS"), "{reason:?}");
+        assert!(cluster.dir(index).join("requires-tls").exists());
+    }
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -153,6 +153,7 @@ async fn create_policy(
     has_limits: bool,
     output: Output,
 ) -> Result<(), Failure> {
+    policy.ttl_removed_ms = 0;
     let limits = has_limits.then(|| BucketLimits {
         storage_bytes: PROVISIONAL_QUOTA_BYTES,
         ..BucketLimits::default()
@@ -173,6 +174,19 @@ async fn create_policy(
         failure.line()
     ));
     Ok(())
+}
+
+/// Records the removal of the bucket's TTL again. Restored values count as written now, so updates would otherwise
+/// keep the expiry that the removed TTL gave them.
+pub(super) async fn repeat_ttl_removal(global: &Global, bucket: &str) -> Result<(), Failure> {
+    let admin = Admin::connect_any(global).await?;
+    let mut listed = buckets::list(&admin).await?.buckets.into_iter();
+    let policy = Policy {
+        name: bucket.to_owned(),
+        ttl_removed_ms: u64::MAX,
+        ..listed.find(|policy| policy.name == bucket).unwrap_or_default()
+    };
+    set_bucket(&admin, &policy, None).await.map(drop)
 }
 
 /// Sets a policy, and returns the limits in effect.
