@@ -2,7 +2,8 @@
 //! never served. Paper: §4.7.
 //!
 //! The replacement must contain every write that this node acknowledged, so all other primaries must respond
-//! and none may be suspect. Members that an administrator has declared dead are excluded.
+//! and none may be suspect. Members that an administrator has declared dead are excluded. In a partition that the
+//! node has handed off, a corrupt record is deleted instead.
 
 use std::{sync::Arc, time::Duration};
 
@@ -24,7 +25,7 @@ pub(crate) async fn run(maintenance: Arc<Maintenance>) {
             maintenance.throttle.acquire(Task::Exchange, 1, 0).await;
             match repair_record(&maintenance.replica, &key).await {
                 Ok(()) => {
-                    tracing::warn!(key_hash = %key.hash(), "replaced a damaged record with the other primaries' copy");
+                    tracing::warn!(key_hash = %key.hash(), "repaired a damaged record");
                     maintenance.replica.records.corrupt.remove(&key);
                 }
                 Err(reason) => {
@@ -43,6 +44,11 @@ pub(crate) async fn run(maintenance: Arc<Maintenance>) {
 
 async fn repair_record(replica: &LocalReplica, key: &DataKey) -> Result<(), String> {
     let rings = replica.cluster.rings.active().ok_or("there is no ring")?;
+    if !rings.is_primary_in_any_ring(rings.partition_of(key)) {
+        // The record would fail the comparison that precedes the erasure of a handed-off partition.
+        let removed = replica.records.writer.remove_corrupt(key).await;
+        return removed.map(drop).map_err(|error| error.to_string());
+    }
     if !rings.is_primary(key) {
         return Err("this node is not a primary of the key".to_owned());
     }
