@@ -1289,8 +1289,8 @@ pub struct Bucket {
     /// Set by the server. Increases with every change.
     #[prost(uint64, tag = "8")]
     pub version: u64,
-    /// Set by the server. The time at which the bucket's TTL was removed, in Unix milliseconds, or 0. An update
-    /// removes the expiry of a value that was written before that time.
+    /// The time at which the bucket's TTL was removed, in Unix milliseconds, or 0. An update removes the expiry of
+    /// a value that was written before that time. Set by the server, to the present if a request has a later time.
     #[prost(uint64, tag = "9")]
     pub ttl_removed_ms: u64,
 }
