@@ -68,8 +68,9 @@ async fn members_without_a_marker_do_not_run_in_plaintext_if_a_peer_requires_tls
     let nodes = [start_without_marker(0).await, start_without_marker(1).await];
     cluster.start_node(2).await;
     for (index, node) in nodes.into_iter().enumerate() {
-        let reason = within_deadline("the node stops", node.unwrap().wait_for_exit_reason()).await;
-        assert!(format!("{reason:?}").contains("requires TLS"), "{reason:?}");
+        let result = within_deadline("the node stops", node.unwrap().run_until(std::future::pending())).await;
+        let error = result.unwrap_err().to_string();
+        assert!(error.contains("requires TLS"), "{error}");
         assert!(cluster.dir(index).join("requires-tls").exists());
     }
 }
