@@ -135,7 +135,9 @@ impl ChangePlanner<'_> {
     /// members keep all replicas and zones.
     fn target(&self) -> Vec<pb::TargetMember> {
         let factor = usize::try_from(self.cluster.spec.replication.factor).unwrap_or(0);
-        let stays = |member: &&MemberView| member.wanted && !member.is_evacuating() && !self.is_dead(member);
+        let stays = |member: &&MemberView| {
+            member.wanted && !member.is_evacuating() && !self.cluster.rings.is_dead(&member.id)
+        };
         let all: Vec<&MemberView> = self.members.iter().filter(stays).collect();
         let (unplaced, placed): (Vec<&MemberView>, Vec<&MemberView>) =
             all.iter().partition(|member| self.is_unplaced_temporary(member));
@@ -154,22 +156,17 @@ impl ChangePlanner<'_> {
         target.into_iter().map(to_target).collect()
     }
 
-    /// Returns true if the member was declared dead, unless its removal has ended and it has an empty store.
-    fn is_dead(&self, member: &MemberView) -> bool {
-        self.cluster.rings.is_dead(&member.id) && (member.listed || member.state != MemberState::Joining)
-    }
-
     /// Returns `NextRing::Wait` while the spec includes a dead member, whose addition could not complete.
     fn wait_for_dead_members(&self) -> Option<NextRing> {
         let mut wanted = self.members.iter().filter(|member| member.wanted);
-        let dead = wanted.find(|member| self.is_dead(member) && !member.listed)?;
+        let dead = wanted.find(|member| self.cluster.rings.is_dead(&member.id) && !member.listed)?;
+        let (id, namespace, name) = (&dead.id, &self.cluster.namespace, &self.cluster.name);
         let message = format!(
             "{} was declared dead, and rejoins after it has handed off its writes. If it cannot return, replace it: \
-             kubectl -n {} delete --wait=false pvc/{} pod/{}",
+             kubectl -n {namespace} delete --wait=false pvc/{} pod/{id}; when its new pod runs: dynamoctl --cluster \
+             {namespace}/{name} forget {id}",
             dead.label(),
-            self.cluster.namespace,
-            names::pvc(&dead.id),
-            dead.id
+            names::pvc(id),
         );
         (self.cluster.rings.change.is_none()).then_some(NextRing::Wait("WaitingForPods", message))
     }

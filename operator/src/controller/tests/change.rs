@@ -11,7 +11,6 @@ use super::{
     plan::check,
     status::{condition_summary, status_of},
 };
-use crate::admin::NodeState;
 use crate::controller::{
     model::objects::{ContainerStatus, ObjectVersion, PvcInfo, StatefulSetInfo, VolumeLoss},
     names,
@@ -239,7 +238,7 @@ fn services_exclude_an_isolated_member_only_if_the_others_are_a_majority() {
 }
 
 #[test]
-fn dead_member_of_the_spec_is_added_again_only_with_an_empty_store() {
+fn dead_member_of_the_spec_is_added_again_only_when_the_wait_has_ended() {
     let target = |world: &mut World| match world.preview_change() {
         NextRing::Propose(target) => {
             let ids: Vec<_> = target
@@ -260,13 +259,14 @@ fn dead_member_of_the_spec_is_added_again_only_with_an_empty_store() {
     world.report("demo-c-0", |report| report.awaited_dead = vec!["demo-a-1".into()]);
     assert_eq!(target(&mut world), "demo-a-0 demo-b-0 demo-c-0");
 
+    // A member that is handing off its records is `Joining`, like one with an empty store.
     world.finish();
-    assert_eq!(target(&mut world), "demo-a-0 demo-a-1 demo-b-0 demo-c-0");
-
-    // A member that is cut off does not learn of its removal.
-    world.report("demo-a-1", |report| report.state = NodeState::Valid);
     let reason = target(&mut world);
     assert!(reason.contains("pvc/data-demo-a-1 pod/demo-a-1"), "{reason}");
+    assert!(reason.contains("shop/demo forget demo-a-1"), "{reason}");
+
+    world.report("demo-c-0", |report| report.awaited_dead.clear());
+    assert_eq!(target(&mut world), "demo-a-0 demo-a-1 demo-b-0 demo-c-0");
 }
 
 /// A missing response never counts as confirmation that a member has left.
