@@ -104,7 +104,7 @@ bad_change_is_diagnosed_and_reverted() {
 lost_node_commands_are_accepted() {
     run_adapted docs/recovery.md "A Kubernetes node is lost" "s/worker-1.*/& --dry-run=server/; s/worker-1/$CLUSTER-worker/"
     expect 'deleted \(server dry run\)'
-    expect 'tainted \(server dry run\)'
+    expect ' tainted$'
 }
 
 changes_keep_the_data() {
