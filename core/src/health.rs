@@ -53,6 +53,8 @@ named_enum! {
         IdConflict,
         /// The disk was rolled back, and it is undecided whether its data is merged or quarantined.
         RolledBack,
+        /// The node runs without TLS, and neither its data directory nor a peer has shown that the cluster allows that.
+        CheckingTls,
         /// The node has just started, and waits for a peer to confirm that its store is not stale.
         Confirming,
         /// Until a peer responds, a write could reuse a dot, or be lost because the member or its ring was removed.
@@ -190,6 +192,7 @@ impl Condition {
             Self::NewRegion =>          [O, O, X, O,   O, O, O, O,   X, O, O, O,   O, O, O, O,   O, O, O],
             Self::IdConflict =>         [X, X, X, O,   X, X, X, X,   X, O, X, O,   O, O, O, O,   O, X, X],
             Self::RolledBack =>         [X, X, X, O,   X, X, X, X,   X, X, X, X,   X, X, X, O,   O, X, X],
+            Self::CheckingTls =>        [X, X, X, X,   X, X, X, X,   X, O, X, O,   O, O, O, O,   O, X, X],
             Self::Confirming =>         [X, X, X, O,   X, X, X, X,   X, O, X, O,   O, O, O, O,   O, X, X],
             Self::AwaitingPeers =>      [O, O, O, X,   O, O, O, O,   O, O, O, O,   O, O, O, O,   O, O, X],
             Self::CheckingClock =>      [X, O, O, O,   O, O, O, O,   O, O, O, O,   O, O, O, O,   O, O, X],
@@ -244,6 +247,7 @@ impl Condition {
             | Self::UndecidedRegion
             | Self::NewRegion
             | Self::RolledBack
+            | Self::CheckingTls
             | Self::Confirming
             | Self::AwaitingPeers
             | Self::CheckingClock
@@ -417,7 +421,10 @@ mod tests {
             }
         }
         let unusable = Use::Participate.blockers();
-        assert_eq!(unusable, Conditions::of(&[IdConflict, RolledBack, Confirming]));
+        assert_eq!(
+            unusable,
+            Conditions::of(&[IdConflict, RolledBack, CheckingTls, Confirming])
+        );
         for purpose in [Use::CoordinateReads, Use::Read, Use::Source, Use::ProposeRing] {
             assert_eq!(unusable.difference(purpose.blockers()), Conditions::NONE);
         }

@@ -390,6 +390,11 @@ impl Trust {
         self.confirmation == Confirmation::Confirmed
     }
 
+    /// Returns true if the base ring has other members, and no peer has responded since startup.
+    pub fn is_awaiting_first_response(&self) -> bool {
+        !self.is_sole_member && self.confirming_peers.is_empty()
+    }
+
     /// Returns true in normal operation: a peer has confirmed that the local store is current, and no data
     /// loss is known.
     pub fn is_healthy(&self) -> bool {

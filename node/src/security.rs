@@ -27,7 +27,7 @@ use std::{
     path::{Path, PathBuf},
     sync::{
         Arc,
-        atomic::{AtomicU64, Ordering},
+        atomic::{AtomicBool, AtomicU64, Ordering},
     },
     time::Duration,
 };
@@ -76,6 +76,7 @@ pub(crate) struct Security {
     rejected: Mutex<String>,
     revisions: AtomicU64,
     plaintext_clients: Arc<PlaintextClients>,
+    is_plaintext_unconfirmed: AtomicBool,
     pub(crate) metrics: SecurityMetrics,
 }
 
@@ -132,6 +133,7 @@ impl Security {
             rejected: Mutex::default(),
             revisions: AtomicU64::new(0),
             plaintext_clients: Arc::default(),
+            is_plaintext_unconfirmed: AtomicBool::new(false),
             metrics: SecurityMetrics::new()?,
         };
         if let Some(dir) = dir {
@@ -147,6 +149,15 @@ impl Security {
     /// Returns true if a security directory is configured.
     pub(crate) fn is_enabled(&self) -> bool {
         self.dir.is_some()
+    }
+
+    /// Records that the node starts without a security directory, and does not know whether its cluster requires TLS.
+    pub(crate) fn mark_plaintext_unconfirmed(&self) {
+        self.is_plaintext_unconfirmed.store(true, Ordering::Relaxed);
+    }
+
+    pub(crate) fn is_plaintext_unconfirmed(&self) -> bool {
+        self.is_plaintext_unconfirmed.load(Ordering::Relaxed)
     }
 
     /// Records in `data_dir` whether the cluster requires TLS. Blocks on disk I/O.

@@ -182,6 +182,9 @@ pub async fn start_on<H: Host>(host: H, config: Config) -> anyhow::Result<Runnin
         listeners = Listeners::bind(&*host, &config).await?;
     }
     let plaintext_check = plaintext::PlaintextCheck::start(&config, &stores.data, &peers).await?;
+    if plaintext_check.is_some() {
+        security.mark_plaintext_unconfirmed();
+    }
     let client_address = advertised_address(&config, &listeners.client)?;
     let qualified = address::qualify(&client_address, dynamo_tls::dns::cluster_domain, |name, alias| {
         security.can_serve_alias(name, alias)

@@ -134,7 +134,7 @@ groups:
       - alert: MemberNotReady
         expr: |-
           max by (namespace, dynamo_cluster, pod, condition) (dynamo_member_condition{
-            condition=~"Draining|NoRing|Leaving|RolledBack|Confirming|AwaitingPeers|CheckingClock|CheckingDns|Unconfirmed|PossiblyOutdated"
+            condition=~"Draining|NoRing|Leaving|RolledBack|CheckingTls|Confirming|AwaitingPeers|CheckingClock|CheckingDns|Unconfirmed|PossiblyOutdated"
           }) == 1
         for: 30m
         labels:

@@ -108,6 +108,11 @@ impl LocalReplica {
             }
             Condition::UndecidedRegion => self.is_undecided_region(),
             Condition::NewRegion => cluster.is_incomplete_region(),
+            Condition::CheckingTls => {
+                self.security.is_plaintext_unconfirmed()
+                    && cluster.rings.active().is_some()
+                    && self.trust.read(Trust::is_awaiting_first_response)
+            }
             Condition::CheckingClock => cluster.clock.is_starting(),
             Condition::CheckingDns | Condition::DnsFailing => {
                 cluster.rings.active().is_some() && cluster.peers.locations.condition() == Some(condition)

@@ -7,7 +7,7 @@ use dynamo_tls::nodes::TLS_MARKER;
 
 use crate::config::{Config, is_in_pod};
 
-const PLAINTEXT_MARKER: &str = "allows-plaintext";
+pub(crate) const PLAINTEXT_MARKER: &str = "allows-plaintext";
 
 /// Returns true if the markers decide whether the node may start. In a pod, the operator derives the flag from the
 /// manifest, and the files are out of reach.

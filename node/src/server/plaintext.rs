@@ -1,5 +1,6 @@
 //! Decides whether a node without a security directory may run, if its data directory does not record that, as
-//! after an upgrade from a release without markers.
+//! after an upgrade from a release without markers. Until its first peer responds, such a node also
+//! [serves no data](dynamo_core::health::Condition::CheckingTls).
 
 use std::{sync::Arc, time::Duration};
 
@@ -52,7 +53,7 @@ impl PlaintextCheck {
     pub(super) fn continue_in(mut self, node: &RunningNode) {
         tracing::warn!(
             members = ?self.pending,
-            "serving without TLS; the node exits if one of these members turns out to require TLS"
+            "running without TLS; the node exits if one of these members turns out to require TLS"
         );
         let (api, shutdown) = (Arc::clone(&node.api), node.tasks.shutdown.clone());
         let check = Box::pin(async move {

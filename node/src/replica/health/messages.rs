@@ -10,6 +10,7 @@ use crate::{
     cluster::{ActiveRings, clock::CHECKING_CLOCK, step_name},
     failure::{Failure, Reason, not_ready},
     replica::{LocalReplica, availability::format_time},
+    security::tls_marker::PLAINTEXT_MARKER,
 };
 
 const MIB: u64 = 1 << 20;
@@ -68,6 +69,11 @@ impl LocalReplica {
             Condition::AwaitingPeers | Condition::Unconfirmed | Condition::PossiblyOutdated => {
                 UNCONFIRMED.to_owned()
             }
+            Condition::CheckingTls => format!(
+                "confirming: waiting for a peer to show that the cluster does not require TLS. Start the other members, \
+                 or pass --security-dir. If the cluster has no TLS and its other members are lost, create the file \
+                 {PLAINTEXT_MARKER} in the data directory and restart the node"
+            ),
             Condition::CheckingClock => CHECKING_CLOCK.to_owned(),
             Condition::CheckingDns => "it has just started, and is checking its DNS".to_owned(),
             Condition::DnsFailing => format!(

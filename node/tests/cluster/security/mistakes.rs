@@ -1,10 +1,15 @@
 //! Tests of a forgotten security directory, and of a certificate for the wrong name.
 
 use dynamo_local::certificates::CertificateAuthority;
-use dynamo_test_support::{until_ok, within_deadline};
+use dynamo_proto::{
+    admin::{StatusRequest, admin_client::AdminClient},
+    health,
+    v1::{GetRequest, key_value_client::KeyValueClient},
+};
+use dynamo_test_support::{until, until_ok, within_deadline};
 
 use super::{Operator, node_identity, single_tls_node};
-use crate::harness::{Cluster, ClusterSpec};
+use crate::harness::{Cluster, ClusterSpec, count, get};
 
 #[tokio::test(flavor = "multi_thread")]
 async fn member_of_a_tls_cluster_does_not_start_without_its_security_directory() {
@@ -65,10 +70,30 @@ async fn members_without_a_marker_do_not_run_in_plaintext_if_a_peer_requires_tls
     // In an upgrade with a full stop, two nodes with the same mistake start before the third.
     cluster.stop_node(1).await;
     cluster.stop_node(2).await;
-    let nodes = [start_without_marker(0).await, start_without_marker(1).await];
+    let first = start_without_marker(0).await.unwrap();
+    // The wait for a peer to confirm the store times out, but the node must still serve nothing.
+    let admin = AdminClient::connect(format!("http://{}", first.admin))
+        .await
+        .unwrap();
+    let has_timed_out = async || {
+        let status = admin.clone().status(StatusRequest {}).await.unwrap();
+        let names = health::names(status.get_ref());
+        names.iter().all(|name| name != "Confirming" && name != "NoRing")
+    };
+    until("the wait for a peer times out", has_timed_out).await;
+    let mut kv = KeyValueClient::connect(format!("http://{}", first.client))
+        .await
+        .unwrap();
+    let request = GetRequest {
+        r: count(1),
+        ..get("secret")
+    };
+    let error = kv.get(request).await.unwrap_err();
+    assert!(error.message().contains("or pass --security-dir"), "{error}");
+    let nodes = [first, start_without_marker(1).await.unwrap()];
     cluster.start_node(2).await;
     for (index, node) in nodes.into_iter().enumerate() {
-        let result = within_deadline("the node stops", node.unwrap().run_until(std::future::pending())).await;
+        let result = within_deadline("the node stops", node.run_until(std::future::pending())).await;
         let error = result.unwrap_err().to_string();
         assert!(error.contains("requires TLS"), "{error}");
         assert!(cluster.dir(index).join("requires-tls").exists());
