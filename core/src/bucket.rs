@@ -68,7 +68,8 @@ pub struct BucketPolicy {
     ///
     /// An update without a TTL renews the value while the bucket has a TTL, and otherwise keeps its expiry. If the
     /// value was [written before](has_expiry_from_before) the removal, the update removes the expiry instead.
-    /// Otherwise the values that are in use would expire.
+    /// Otherwise the values that are in use would expire. A member that has still applied the TTL after this time
+    /// records the removal again.
     pub ttl_removed_ms: u64,
     /// Whether reads in this bucket repair stale replicas, and whether they do so before or after replying.
     pub read_repair: ReadRepair,
@@ -291,6 +292,12 @@ impl BucketPolicy {
         } else {
             self.with_ttl_removed_at(current.ttl_removed_ms)
         }
+    }
+
+    /// Returns the policy with which [`Self::replacing`] records the removal of the TTL again.
+    #[must_use]
+    pub fn with_ttl_removal_repeated(self) -> Self {
+        self.with_ttl_removed_at(u64::MAX)
     }
 
     /// Sets [`Self::ttl_removed_ms`] to `time_ms`, rounded up, unless the policy has a TTL.

@@ -174,7 +174,7 @@ fn policy_records_the_removal_of_its_ttl_until_it_gets_a_new_one() {
     assert_eq!(removed.ttl_removed_ms, 3000);
     assert_eq!(without_ttl().replacing(&removed, 500_000), removed);
     assert_eq!(removed.clone().replacing(&removed, 500_000), removed);
-    let repeated = without_ttl().with_ttl_removed_at(u64::MAX);
+    let repeated = without_ttl().with_ttl_removal_repeated();
     assert_eq!(repeated.replacing(&removed, 500_000).ttl_removed_ms, 501_000);
     assert_eq!(full().replacing(&removed, 500_000), full());
 }

@@ -32,7 +32,10 @@ const SETTINGS: [(&str, CopySetting); 4] = [
     ("quorum", |to, from| (to.n, to.r, to.w) = (from.n, from.r, from.w)),
     ("conflict", |to, from| to.conflict = from.conflict),
     ("ttl", |to, from| {
-        (to.ttl_ms, to.ttl_removed_ms) = (from.ttl_ms, from.ttl_removed_ms);
+        // Recording a removal again is no change of the setting, so it cannot override one.
+        if to.ttl_ms != from.ttl_ms {
+            (to.ttl_ms, to.ttl_removed_ms) = (from.ttl_ms, from.ttl_removed_ms);
+        }
     }),
     ("read-repair", |to, from| to.read_repair = from.read_repair),
 ];
@@ -145,6 +148,8 @@ impl EditedPolicy {
                     winner
                 };
             }
+            let removed_ms = self.policy.ttl_removed_ms.max(lower.policy.ttl_removed_ms);
+            merged.policy = merged.policy.with_ttl_removed_at(removed_ms);
         } else {
             // A deletion does not merge with single settings: a changed TTL must not revive a bucket without
             // its data type.

@@ -162,6 +162,35 @@ fn later_change_of_a_setting_wins_and_only_a_concurrent_one_is_a_conflict() {
 }
 
 #[test]
+fn repeated_removal_of_a_ttl_reaches_other_regions_and_overrides_no_change() {
+    let [mut eu, mut us] = regions();
+    let removed_at =
+        |time_ms| move |policy: &mut BucketPolicy| (policy.ttl_ms, policy.ttl_removed_ms) = (None, time_ms);
+    edit(&mut eu, 1000, removed_at(2000));
+    converge(&mut us, &mut eu);
+    // The other region has the higher version.
+    edit(&mut us, 3000, removed_at(4000));
+    for (now_ms, w) in [(3100, 3), (3200, 1)] {
+        edit(&mut eu, now_ms, |policy| policy.w = Some(w));
+    }
+    let (policy, conflicts) = converge(&mut us, &mut eu);
+    assert_eq!((policy.unwrap().ttl_removed_ms, conflicts), (4000, vec![]));
+
+    edit(&mut eu, 5000, |policy| {
+        (policy.ttl_ms, policy.ttl_removed_ms) = (Some(7), 0)
+    });
+    for now_ms in [6000, 7000] {
+        edit(&mut us, now_ms, removed_at(now_ms + 1000));
+    }
+    let (policy, conflicts) = converge(&mut us, &mut eu);
+    let policy = policy.unwrap();
+    assert_eq!(
+        (policy.ttl_ms, policy.ttl_removed_ms, conflicts),
+        (Some(7), 0, vec![])
+    );
+}
+
+#[test]
 fn change_that_one_member_has_pulled_does_not_undo_a_later_change_at_another_member() {
     let [mut eu, mut us] = regions();
     let mut peer = view(1).for_new_cluster(eu.cluster_id());

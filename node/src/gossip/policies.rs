@@ -99,6 +99,24 @@ pub(crate) async fn set(
     Ok((set, unreachable))
 }
 
+/// Records the removal of the bucket's TTL again, as of now. Does nothing if the bucket has no removed TTL.
+///
+/// # Errors
+/// As [`set`].
+pub(crate) async fn repeat_ttl_removal(replica: &Arc<LocalReplica>, bucket: &str) -> Result<(), Failure> {
+    mutant!("LateWritesKeepRemovedTtl", return Ok(()));
+    let policy = replica.cluster.bucket(bucket);
+    if policy.ttl_removed_ms > 0 {
+        let condition = PolicyCondition::IfVersion(policy.version);
+        set(replica, policy.with_ttl_removal_repeated(), None, condition, &[]).await?;
+        tracing::info!(
+            bucket,
+            "recorded the removal of the bucket's TTL again, to include this node's late writes"
+        );
+    }
+    Ok(())
+}
+
 /// Makes the reads of all reachable members overlap the writes under `new`, before any member writes under
 /// it.
 async fn prepare(replica: &Arc<LocalReplica>, new: &BucketPolicy, deadline: Instant) {

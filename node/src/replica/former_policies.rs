@@ -17,6 +17,7 @@ use dynamo_core::{
     coordinator::Candidate,
     mutant,
     quorum::Quorum,
+    trust::Trust,
 };
 use dynamo_proto::peer::GossipDelta;
 use dynamo_storage::{Batch, DataKey, KeySpace, Store, format};
@@ -220,9 +221,15 @@ impl LocalReplica {
     }
 
     /// Records the replica counts of the policies that were changed or deleted since `old_policies`, a result
-    /// of `Membership::buckets` (sorted by name). Also starts to count the sizes of buckets with new limits.
+    /// of `Membership::buckets` (sorted by name). Also starts to count the sizes of buckets with new limits, and
+    /// detects the late removal of a TTL.
     pub(crate) async fn on_policies_changed(&self, old_policies: &[BucketPolicy]) {
         self.reserve_bucket_sizes();
+        let previous_run_ms = self.trust.read(Trust::snapshot_ms);
+        for old in old_policies.iter().filter(|old| old.ttl_ms.is_some()) {
+            let new = self.cluster.bucket(&old.name);
+            self.ttl_writes.on_policy_replaced(old, &new, previous_run_ms);
+        }
         let record = |policies: &mut FormerPolicies| {
             let mut has_changed = false;
             let current = self.cluster.membership.buckets();

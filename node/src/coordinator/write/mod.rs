@@ -291,10 +291,12 @@ pub(super) fn to_command(
 ) -> Result<Command, Failure> {
     let clock = &replica.cluster.clock;
     let trusted_ms = clock.trusted_now_ms();
+    let now_ms = trusted_ms
+        .as_ref()
+        .map_or_else(|_| clock.now_ms(), |now_ms| *now_ms);
+    replica.ttl_writes.on_write(policy, now_ms);
     let command = write.command(&WriteRules {
-        now_ms: trusted_ms
-            .as_ref()
-            .map_or_else(|_| clock.now_ms(), |now_ms| *now_ms),
+        now_ms,
         quorum: rings.quorum_of(policy)?,
         scope: rings.context_scope(),
         value_bytes_max: replica.config.limits.value_bytes_max,

@@ -16,7 +16,7 @@ use crate::{
 const TTL_MS_MIN: u64 = 90 * 365 * 24 * 3_600_000;
 
 impl World {
-    /// Changes the default TTL of [`BUCKET`] to a new value, or else its read repair.
+    /// Changes the default TTL of [`BUCKET`] to a new value or removes it, or else changes its read repair.
     pub(super) async fn edit_policy(&self, node: NodeIx, changes_ttl: bool) -> Option<()> {
         let is_linked = |oracle: &Oracle| {
             let view = oracle.nodes[node].view.as_ref();
@@ -26,6 +26,7 @@ impl World {
         let _guard = self.lock_policies_when(is_linked).await?;
         let is_member = self.oracle().is_live_member(node);
         let edit = |bucket: &mut Bucket| match (changes_ttl, bucket.read_repair()) {
+            (true, _) if bucket.ttl_ms > 0 && host::now_ms().is_multiple_of(2) => bucket.ttl_ms = 0,
             (true, _) => bucket.ttl_ms = TTL_MS_MIN + host::now_ms(),
             (false, ReadRepair::Off) => bucket.set_read_repair(ReadRepair::Async),
             (false, _) => bucket.set_read_repair(ReadRepair::Off),

@@ -291,3 +291,57 @@ fn values_in_use_stop_expiring_when_their_bucket_loses_its_ttl() {
         assert_eq!(outlive_expiry("b", &[0]).await, [false; 3]);
     });
 }
+
+#[test]
+fn removal_of_a_ttl_includes_the_writes_of_members_that_were_cut_off() {
+    for restarts in [false, true] {
+        run(ClusterOptions::new(6), 1, move |cluster| async move {
+            let set_ttl = async |name: &str, ttl_ms: u64| {
+                let bucket = Some(Bucket {
+                    name: name.into(),
+                    conflict: Conflict::Set.into(),
+                    ttl_ms,
+                    ..Bucket::default()
+                });
+                let request = SetBucketRequest { bucket, limits: None };
+                cluster.admin(0).set_bucket(request).await.unwrap();
+            };
+            let send = async |node: usize, request: &str| {
+                let response = cluster.http(node, 7700, request).await;
+                response.starts_with("HTTP/1.1 2")
+            };
+            let (zone, others): (Vec<_>, Vec<_>) =
+                (0..6).partition(|node| cluster.zone(*node) == cluster.zone(5));
+            let links = || {
+                zone.iter()
+                    .flat_map(|node| others.iter().map(|other| (id(*node), id(*other))))
+            };
+            for name in ["carts", "idle"] {
+                set_ttl(name, 90_000).await;
+            }
+            links().for_each(|(node, other)| add_link_fault(node, other, Cut));
+            for name in ["carts", "idle"] {
+                set_ttl(name, 0).await;
+            }
+            host::sleep(10_000).await;
+            assert!(send(0, "POST /v1/idle/bob?add=tea&ttl=90s").await);
+            assert!(send(5, "POST /v1/carts/alice?add=milk").await);
+            host::sleep(12_000).await;
+            if restarts {
+                zone.iter().for_each(|node| cluster.kill(*node));
+                zone.iter().for_each(|node| cluster.start(*node));
+            }
+            links().for_each(|(node, other)| remove_link_fault(node, other, Cut));
+            cluster.wait_healthy().await;
+            host::sleep(20_000).await;
+
+            assert!(send(0, "POST /v1/carts/alice?add=tea").await);
+            assert!(send(0, "POST /v1/idle/bob?add=milk").await);
+            host::sleep(90_000).await;
+            let cart = cluster.http(0, 7700, "GET /v1/carts/alice").await;
+            assert!(cart.contains("milk") && cart.contains("tea"), "{cart}");
+            // A restarted member does not know which buckets it has written to.
+            assert_eq!(send(0, "GET /v1/idle/bob").await, restarts);
+        });
+    }
+}
