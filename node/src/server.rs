@@ -167,18 +167,26 @@ pub async fn start_on<H: Host>(host: H, config: Config) -> anyhow::Result<Runnin
     let budget = MemoryBudget::new(MemoryLimit::new(host.memory_limit()), &config);
     tracing::info!(?budget, "memory budget in bytes");
     let (host, faults) = (Arc::new(host), Faults::new(config.enable_faults));
-    let dialer = Dialer::new(
-        Arc::clone(&host),
-        Arc::clone(&security),
-        listeners.peer.local_addr()?.ip(),
-    );
-    let peers = Peers::new(&config, faults.clone(), dialer);
+    let local_ip = listeners.peer.local_addr()?.ip();
+    let new_peers = |security| {
+        let dialer = Dialer::new(Arc::clone(&host), security, local_ip);
+        Peers::new(&config, faults.clone(), dialer)
+    };
+    let peers = new_peers(Arc::clone(&security));
     peers.learn_locations(locations::take(&config.data_dir));
     let older_view = formats::older_view(&stores.data, host.formats()).await?;
     if let Some(view) = &older_view {
         // The probes can take seconds. Closed ports make clients and starting peers move on at once.
         drop(listeners);
-        releases::check_members_of(&peers, view, &config.seeds, host.formats().oldest).await?;
+        let plaintext_peers = new_peers(Security::open(None)?);
+        releases::check_members_of(
+            &peers,
+            &plaintext_peers,
+            view,
+            &config.seeds,
+            host.formats().oldest,
+        )
+        .await?;
         listeners = Listeners::bind(&*host, &config).await?;
     }
     let plaintext_check = plaintext::PlaintextCheck::start(&config, &stores.data, &peers).await?;

@@ -67,18 +67,26 @@ pub(crate) fn other_addresses(view: &View) -> Vec<String> {
     others.map(|entry| entry.peer_address.clone()).collect()
 }
 
-/// Checks the releases of the members that [`probe_members`] finds.
+/// Checks the releases of the members that [`probe_members`] finds. Probes a member whose TLS settings differ again
+/// through `plaintext_peers`: a member that lacks its security directory by mistake exits only once this node runs.
 ///
 /// # Errors
 /// [`OutdatedMembers`] if a running member is below the generation `needed`, and another error if the generation of
 /// a running member is unknown.
 pub(crate) async fn check_members_of(
     peers: &Peers,
+    plaintext_peers: &Peers,
     view: &View,
     seeds: &[String],
     needed: u32,
 ) -> anyhow::Result<()> {
-    let probes = probe_members(peers, view.cluster_id(), &other_addresses(view), seeds).await;
+    let mut probes = probe_members(peers, view.cluster_id(), &other_addresses(view), seeds).await;
+    for (address, result) in probes.iter_mut().filter(|(_, result)| result.is_err()) {
+        let probe = plaintext_peers.probe_formats(address, Some(view.cluster_id()), STARTUP_PROBE_TIMEOUT);
+        if let Ok(Some(generation)) = probe.await {
+            *result = Ok(Some(generation));
+        }
+    }
     if let Some(members) = list_outdated(&probes, needed) {
         return Err(OutdatedMembers { members, needed }.into());
     }

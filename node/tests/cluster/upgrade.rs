@@ -1,13 +1,43 @@
 //! Tests of this release's format generations. The simulator's tests cover upgrades between emulated releases.
 
-use dynamo_core::formats::{FORMATS, FORMATS_MIN};
+use std::{io, net::SocketAddr};
+
+use dynamo_core::formats::{FORMATS, FORMATS_MIN, FormatRange};
+use dynamo_node::{Config, Host, Machine, Stores};
 use dynamo_proto::{
     admin::{BootstrapRequest, FinishUpgradeRequest, FinishUpgradeResponse},
     peer::{GossipRequest, HandshakeRequest},
 };
+use tokio::net::TcpStream;
 use tonic::Status;
 
 use crate::harness::{Cluster, ClusterSpec, reason_of};
+
+/// A host whose nodes emulate the release with these format generations.
+pub(crate) struct Release(pub(crate) u32, pub(crate) u32);
+
+impl Host for Release {
+    type Listener = <Machine as Host>::Listener;
+
+    async fn listen(&self, address: SocketAddr) -> io::Result<Self::Listener> {
+        Machine.listen(address).await
+    }
+
+    fn connect(&self, address: &str) -> impl Future<Output = io::Result<TcpStream>> + Send + 'static {
+        Machine.connect(address)
+    }
+
+    async fn open(&self, config: &Config) -> anyhow::Result<Stores> {
+        Machine.open(config).await
+    }
+
+    fn formats(&self) -> FormatRange {
+        FormatRange {
+            oldest: self.0,
+            newest: self.1,
+        }
+    }
+}
 
 pub(crate) async fn finish(
     cluster: &Cluster,

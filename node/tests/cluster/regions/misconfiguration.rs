@@ -1,13 +1,9 @@
 //! Tests of wrong region lists, replaced regions, and clusters that must not be linked.
 
-use std::{io, net::SocketAddr};
-
 use bytes::Bytes;
-use dynamo_core::formats::{FORMATS_MIN, FormatRange};
-use dynamo_node::{Config, Host, Machine, Stores};
+use dynamo_core::formats::FORMATS_MIN;
 use dynamo_proto::admin::{RestoreRequest, backup_client::BackupClient, region_link::State};
 use futures::FutureExt as _;
-use tokio::net::TcpStream;
 use tonic::{Code, Status};
 
 use super::{
@@ -18,7 +14,7 @@ use super::{
 };
 use crate::{
     harness::{ClusterSpec, channel, put, reason_of, until},
-    upgrade::finish,
+    upgrade::{Release, finish},
 };
 
 async fn begin_restore(site: &Site) -> Result<(), Status> {
@@ -194,32 +190,6 @@ async fn clusters_that_first_list_only_themselves_serve_reads_and_can_be_linked_
     link(&mut eu, &mut us, BOTH).await;
     wait_linked(&eu, &us).await;
     assert_eq!(eu.keys().await.len(), 10);
-}
-
-/// A host whose nodes emulate the release with these format generations.
-struct Release(u32, u32);
-
-impl Host for Release {
-    type Listener = <Machine as Host>::Listener;
-
-    async fn listen(&self, address: SocketAddr) -> io::Result<Self::Listener> {
-        Machine.listen(address).await
-    }
-
-    fn connect(&self, address: &str) -> impl Future<Output = io::Result<TcpStream>> + Send + 'static {
-        Machine.connect(address)
-    }
-
-    async fn open(&self, config: &Config) -> anyhow::Result<Stores> {
-        Machine.open(config).await
-    }
-
-    fn formats(&self) -> FormatRange {
-        FormatRange {
-            oldest: self.0,
-            newest: self.1,
-        }
-    }
 }
 
 #[tokio::test(flavor = "multi_thread")]

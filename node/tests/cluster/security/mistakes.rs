@@ -1,5 +1,6 @@
 //! Tests of a forgotten security directory, and of a certificate for the wrong name.
 
+use dynamo_core::formats::FORMATS_MIN;
 use dynamo_local::certificates::CertificateAuthority;
 use dynamo_proto::{
     admin::{StatusRequest, admin_client::AdminClient},
@@ -7,9 +8,13 @@ use dynamo_proto::{
     v1::{GetRequest, key_value_client::KeyValueClient},
 };
 use dynamo_test_support::{until, until_ok, within_deadline};
+use futures::FutureExt as _;
 
 use super::{Operator, node_identity, single_tls_node};
-use crate::harness::{Cluster, ClusterSpec, count, get};
+use crate::{
+    harness::{Cluster, ClusterSpec, count, get},
+    upgrade::Release,
+};
 
 #[tokio::test(flavor = "multi_thread")]
 async fn member_of_a_tls_cluster_does_not_start_without_its_security_directory() {
@@ -28,17 +33,32 @@ async fn member_of_a_tls_cluster_does_not_start_without_its_security_directory()
     );
 }
 
-/// The previous release writes no marker file.
 #[tokio::test(flavor = "multi_thread")]
 async fn members_without_a_marker_do_not_run_in_plaintext_if_a_peer_requires_tls() {
+    Box::pin(upgrade_without_security_directories(false)).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn members_in_plaintext_do_not_keep_a_tls_member_from_raising_its_store() {
+    Box::pin(upgrade_without_security_directories(true)).await;
+}
+
+/// Earlier releases write no marker file. With `is_older`, the stores also have an older format generation.
+async fn upgrade_without_security_directories(is_older: bool) {
     let peers = CertificateAuthority::new("nodes").unwrap();
     let operator = Operator::new(&[&peers], &[]);
     operator.write_node_dir("require", &node_identity(&peers), &[&peers]);
-    let spec = ClusterSpec {
+    let mut spec = ClusterSpec {
         security: Some(operator.path()),
         ..ClusterSpec::fast(3, 1)
     };
+    let start_current = spec.start;
+    if is_older {
+        spec.start =
+            |config| dynamo_node::start_on(Release(FORMATS_MIN - 1, FORMATS_MIN - 1), config).boxed();
+    }
     let mut cluster = Cluster::start(spec).await;
+    cluster.spec.start = start_current;
     cluster.keep_ports = true;
     let any_port = ([127, 0, 0, 1], 0).into();
     let configs = [0, 1].map(|index| dynamo_node::Config {
@@ -52,7 +72,10 @@ async fn members_without_a_marker_do_not_run_in_plaintext_if_a_peer_requires_tls
         ..dynamo_node::Config::default()
     });
     let start_without_marker = async |index: usize| {
-        std::fs::remove_file(configs[index].data_dir.join("requires-tls")).unwrap();
+        let marker = configs[index].data_dir.join("requires-tls");
+        if marker.exists() {
+            std::fs::remove_file(marker).unwrap();
+        }
         // The tasks of a stopped node may briefly hold its store or its port.
         let start = async || match dynamo_node::start(configs[index].clone()).await {
             Err(error) if !error.to_string().contains("--security-dir") => Err(error.to_string()),
@@ -62,10 +85,12 @@ async fn members_without_a_marker_do_not_run_in_plaintext_if_a_peer_requires_tls
     };
     cluster.stop_node(0).await;
     let error = start_without_marker(0).await.err().unwrap().to_string();
-    assert!(
-        error.starts_with("cannot start without --security-dir: the member at"),
-        "{error}"
-    );
+    let expected = if is_older {
+        "cannot check the release of the running member at"
+    } else {
+        "cannot start without --security-dir: the member at"
+    };
+    assert!(error.starts_with(expected), "{error}");
 
     // In an upgrade with a full stop, two nodes with the same mistake start before the third.
     cluster.stop_node(1).await;
