@@ -26,6 +26,9 @@ pub const BUCKET_NAME_BYTES_MAX: usize = 63;
 pub const TTL_MS_MAX: u64 = 100 * 366 * 24 * 3_600 * 1_000;
 /// The absolute expiry with which a write requests no expiry, even in a bucket with a TTL. Nodes of earlier
 /// releases store this time, which has the same effect.
+///
+/// An update of a CRDT stores it in a bucket whose TTL was removed. Unlike no expiry, it
+/// [renews](crate::crdt) the concurrent updates of members that have still applied the TTL.
 pub const NO_EXPIRY_MS: u64 = u64::MAX;
 /// Highest version of a bucket policy. Never reached in practice: a change adds 1 and a deletion about 100,
 /// and each is a synced write.
@@ -332,7 +335,7 @@ impl BucketPolicy {
 /// Returns true if a value of `record` that is live at `wall_ms` has an expiry, and was written before `time_ms`.
 pub fn has_expiry_from_before(record: &KeyState, time_ms: u64, wall_ms: u64) -> bool {
     let mut live = record.live(wall_ms).into_iter();
-    live.any(|(_, sibling)| sibling.expires_at_ms.is_some() && sibling.stamp.ms() < time_ms)
+    live.any(|(_, sibling)| sibling.finite_expiry_ms().is_some() && sibling.stamp.ms() < time_ms)
 }
 
 impl Buckets {

@@ -10,7 +10,7 @@ pub use quota::{TopicQuota, TopicSize, eviction_victim};
 
 use crate::crdt::ValueView;
 use crate::types::digest_u64;
-use crate::version::KeyState;
+use crate::version::{KeyState, Sibling};
 use crate::{mutant, visibility::VisibleRecord};
 
 /// Returns the new cached state of a watched key, given the cached state `cached` and the latest `read`. The
@@ -72,7 +72,7 @@ pub fn next_expiry(state: &KeyState, wall_ms: u64) -> Option<u64> {
         .siblings()
         .values()
         .filter(|sibling| sibling.is_live(wall_ms));
-    live.filter_map(|sibling| sibling.expires_at_ms).min()
+    live.filter_map(Sibling::finite_expiry_ms).min()
 }
 
 #[cfg(test)]
@@ -81,7 +81,7 @@ mod tests {
 
     use super::*;
     use crate::bucket::Conflict;
-    use crate::version::{Actor, Content, Dot, Hlc, Sibling};
+    use crate::version::{Actor, Content, Dot, Hlc};
     use crate::visibility::visible_record;
 
     /// Returns a write by the actor `writer` that supersedes `before`. An empty value is a delete.

@@ -11,7 +11,7 @@ use dynamo_core::{
     crdt,
     gc::{self, QuietTable},
     types::KeyHash,
-    version::KeyState,
+    version::{KeyState, Sibling},
     wire::{DecodeError, Reader, put_varint},
 };
 use parking_lot::Mutex;
@@ -85,7 +85,7 @@ impl GarbageTracker {
         state
             .siblings()
             .values()
-            .filter_map(|sibling| sibling.expires_at_ms)
+            .filter_map(Sibling::finite_expiry_ms)
             .min()
     }
 

@@ -95,7 +95,7 @@
 use bytes::Bytes;
 
 use crate::crdt;
-use crate::version::{Actor, KeyState, open_frame, seal_frame, truncated};
+use crate::version::{Actor, KeyState, Sibling, open_frame, seal_frame, truncated};
 use crate::wire::{DecodeError, Reader, put_varint};
 
 mod coordinator;
@@ -172,7 +172,7 @@ pub fn collection_target(
 /// value that may need compaction.
 pub fn can_become_garbage(state: &KeyState, actors_max: usize) -> bool {
     let mut siblings = state.siblings().values();
-    siblings.any(|sibling| sibling.value().is_none() || sibling.expires_at_ms.is_some())
+    siblings.any(|sibling| sibling.value().is_none() || sibling.finite_expiry_ms().is_some())
         || state.siblings().is_empty()
         || state.seen().actors().len() > actors_max
         || crdt::may_need_compaction(state)
@@ -185,7 +185,7 @@ pub fn next_check_ms(state: &KeyState, wall_ms: u64) -> Option<u64> {
         .values()
         .filter(|sibling| sibling.is_live(wall_ms));
     let retries_end_ms = crdt::retries_end_ms(state, wall_ms).filter(|_| crdt::may_need_compaction(state));
-    live.filter_map(|sibling| sibling.expires_at_ms)
+    live.filter_map(Sibling::finite_expiry_ms)
         .chain(retries_end_ms)
         .min()
 }

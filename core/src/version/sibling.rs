@@ -70,6 +70,11 @@ impl Sibling {
         !self.is_tombstone() && self.expires_at_ms.is_some_and(|expiry_ms| expiry_ms <= wall_ms)
     }
 
+    /// Returns [`Self::expires_at_ms`], unless that is [`NO_EXPIRY_MS`](crate::bucket::NO_EXPIRY_MS).
+    pub fn finite_expiry_ms(&self) -> Option<u64> {
+        self.expires_at_ms.filter(|expiry_ms| *expiry_ms < u64::MAX)
+    }
+
     /// Returns true if the sibling is neither a tombstone nor expired at the current time `wall_ms`.
     pub fn is_live(&self, wall_ms: u64) -> bool {
         self.value().is_some() && !self.is_expired(wall_ms)

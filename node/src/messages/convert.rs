@@ -163,7 +163,7 @@ pub(crate) fn version(sibling: &Sibling) -> Option<v1::Version> {
     Some(v1::Version {
         value: sibling.value()?.clone(),
         written_at_ms: sibling.stamp.ms(),
-        expires_at_ms: sibling.expires_at_ms.unwrap_or(0),
+        expires_at_ms: sibling.finite_expiry_ms().unwrap_or(0),
     })
 }
 

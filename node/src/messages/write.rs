@@ -472,7 +472,7 @@ fn update_command(
         ));
     }
     let (expires_at_ms, keeps_expiry) = update_expiry(policy, rules.now_ms, update)?;
-    let is_implicit = keeps_expiry && expires_at_ms.is_none();
+    let is_implicit = keeps_expiry && update.initial_ttl_ms == 0;
     Ok(Command {
         change: WriteEffect::Typed(data_type, operation),
         context: context(&update.context, rules.scope, &key)?,
@@ -501,7 +501,8 @@ pub(crate) fn update_expiry(
         match (update.expires_at_ms, update.ttl_ms, update.initial_ttl_ms) {
             (0, 0, 0) => {
                 let expiry = policy.expires_at_ms(now_ms);
-                (expiry, update.keep_expiry && expiry.is_none())
+                let removed = (policy.ttl_removed_ms > 0).then_some(NO_EXPIRY_MS);
+                (expiry.or(removed), update.keep_expiry && expiry.is_none())
             }
             (NO_EXPIRY_MS, 0, 0) => (None, false),
             (expires_at_ms, 0, 0) => (Some(expires_at_ms), false),

@@ -257,6 +257,10 @@ pub(super) async fn restore_bucket(
     }
     if restorer.predates_ttl_removal.load(Relaxed) {
         retry_if_changed(|| target::repeat_ttl_removal(global, into)).await?;
+        output.note(&format!(
+            "some restored values have an expiry from a removed TTL, so the next update without a TTL removes the \
+             expiry of any value that is now in bucket {into:?}"
+        ));
     }
     retry_if_changed(|| target.restore_limits(global, output)).await?;
     for key in &total.omitted {

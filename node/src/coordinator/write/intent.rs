@@ -32,10 +32,18 @@ impl Command {
     }
 
     /// Returns true if the write removes the expiry of `record` instead of keeping it, because the bucket's
-    /// removed TTL may have set that expiry.
+    /// removed TTL may have set that expiry. A CRDT that has no expiry also counts, so that its update
+    /// [renews concurrent updates](dynamo_core::bucket::NO_EXPIRY_MS).
     pub(in crate::coordinator) fn removes_expiry(&self, record: Option<&KeyState>, now_ms: u64) -> bool {
-        self.ttl_removed_ms > 0
-            && record.is_some_and(|record| has_expiry_from_before(record, self.ttl_removed_ms, now_ms))
+        let Some(record) = record.filter(|_| self.ttl_removed_ms > 0) else {
+            return false;
+        };
+        let has_expiry = || {
+            let mut live = record.live(now_ms).into_iter();
+            live.any(|(_, sibling)| sibling.expires_at_ms.is_some())
+        };
+        has_expiry_from_before(record, self.ttl_removed_ms, now_ms)
+            || (self.change.content().is_none() && !record.is_deleted(now_ms) && !has_expiry())
     }
 
     /// Builds the operation for the storage writer, timestamped with this node's clock.

@@ -533,7 +533,7 @@ async fn resulting_value(
     let expiries = delta
         .live(now_ms)
         .into_iter()
-        .map(|(_, sibling)| sibling.expires_at_ms);
+        .map(|(_, sibling)| sibling.finite_expiry_ms());
     let expires_at_ms = expiries.max_by_key(|at_ms| at_ms.unwrap_or(u64::MAX)).flatten();
     let view = move || {
         (

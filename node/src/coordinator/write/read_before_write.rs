@@ -140,11 +140,8 @@ fn set_fallback_expiry(coordinator: &Coordinator, update: &mut v1::UpdateRequest
         coordinator.cluster.bucket(&update.bucket),
         coordinator.cluster.clock.now_ms(),
     );
-    // An initial TTL would also keep an expiry that the bucket's removed TTL has set.
-    if expires_at_ms != 0
-        && policy.ttl_removed_ms == 0
-        && matches!(update_expiry(&policy, now_ms, update), Ok((None, true)))
-    {
+    // This excludes a bucket whose TTL was removed, where an initial TTL would keep an expiry that the TTL has set.
+    if expires_at_ms != 0 && matches!(update_expiry(&policy, now_ms, update), Ok((None, true))) {
         update.initial_ttl_ms = expires_at_ms.saturating_sub(now_ms).max(1);
     }
 }

@@ -310,8 +310,7 @@ fn removal_of_a_ttl_includes_the_writes_of_members_that_were_cut_off() {
                 let response = cluster.http(node, 7700, request).await;
                 response.starts_with("HTTP/1.1 2")
             };
-            let (zone, others): (Vec<_>, Vec<_>) =
-                (0..6).partition(|node| cluster.zone(*node) == cluster.zone(5));
+            let (zone, others) = ([4, 5], [0, 1, 2, 3]);
             let links = || {
                 zone.iter()
                     .flat_map(|node| others.iter().map(|other| (id(*node), id(*other))))
@@ -319,13 +318,20 @@ fn removal_of_a_ttl_includes_the_writes_of_members_that_were_cut_off() {
             for name in ["carts", "idle"] {
                 set_ttl(name, 90_000).await;
             }
+            assert!(send(0, "POST /v1/carts/old?add=tea&w=3").await);
             links().for_each(|(node, other)| add_link_fault(node, other, Cut));
             for name in ["carts", "idle"] {
                 set_ttl(name, 0).await;
             }
             host::sleep(10_000).await;
             assert!(send(0, "POST /v1/idle/bob?add=tea&ttl=90s").await);
-            assert!(send(5, "POST /v1/carts/alice?add=milk").await);
+            for key in ["alice", "old", "new"] {
+                assert!(send(5, &format!("POST /v1/carts/{key}?add=milk")).await);
+            }
+            // These keys are updated on both sides, and never again.
+            for key in ["old", "new"] {
+                assert!(send(0, &format!("POST /v1/carts/{key}?add=tea")).await);
+            }
             host::sleep(12_000).await;
             if restarts {
                 zone.iter().for_each(|node| cluster.kill(*node));
@@ -338,8 +344,11 @@ fn removal_of_a_ttl_includes_the_writes_of_members_that_were_cut_off() {
             assert!(send(0, "POST /v1/carts/alice?add=tea").await);
             assert!(send(0, "POST /v1/idle/bob?add=milk").await);
             host::sleep(90_000).await;
-            let cart = cluster.http(0, 7700, "GET /v1/carts/alice").await;
-            assert!(cart.contains("milk") && cart.contains("tea"), "{cart}");
+            for key in ["alice", "old", "new"] {
+                let cart = cluster.http(0, 7700, &format!("GET /v1/carts/{key}")).await;
+                assert!(cart.contains(r#"["milk","tea"]"#), "{key}: {cart}");
+                assert!(!cart.to_lowercase().contains("expires"), "{key}: {cart}");
+            }
             // A restarted member does not know which buckets it has written to.
             assert_eq!(send(0, "GET /v1/idle/bob").await, restarts);
         });
