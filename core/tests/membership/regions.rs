@@ -177,7 +177,7 @@ fn repeated_removal_of_a_ttl_reaches_other_regions_and_overrides_no_change() {
     assert_eq!((policy.unwrap().ttl_removed_ms, conflicts), (4000, vec![]));
 
     edit(&mut eu, 5000, |policy| {
-        (policy.ttl_ms, policy.ttl_removed_ms) = (Some(7), 0)
+        (policy.ttl_ms, policy.ttl_removed_ms) = (Some(7), 0);
     });
     for now_ms in [6000, 7000] {
         edit(&mut us, now_ms, removed_at(now_ms + 1000));

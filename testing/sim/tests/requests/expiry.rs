@@ -334,8 +334,10 @@ fn removal_of_a_ttl_includes_the_writes_of_members_that_were_cut_off() {
             }
             host::sleep(12_000).await;
             if restarts {
-                zone.iter().for_each(|node| cluster.kill(*node));
-                zone.iter().for_each(|node| cluster.start(*node));
+                for node in zone {
+                    cluster.kill(node);
+                    cluster.start(node);
+                }
             }
             links().for_each(|(node, other)| remove_link_fault(node, other, Cut));
             cluster.wait_healthy().await;
