@@ -337,9 +337,9 @@ fn leaving_member_keeps_its_data_when_its_successor_dies() {
         });
         // Find a timing in which the successor reports that it is synced, but does not learn that all members
         // are.
-        let is_reproduced = (serves_ms.saturating_sub(400).max(2000)..serves_ms)
+        let is_reproduced = (serves_ms.saturating_sub(1000).max(2000)..serves_ms)
             .rev()
-            .step_by(10)
+            .step_by(50)
             .any(|hold_gossip_ms| {
                 let dies_ms = hold_gossip_ms + 1000;
                 let report = run_and_check(
