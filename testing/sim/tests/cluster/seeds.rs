@@ -18,6 +18,8 @@ const SEED_WITH_EXPIRIES_AND_HANDOFFS: u64 = 50_780;
 /// that a node forwards after a pause of over a minute, and conditional writes at a node whose hung disk keeps it
 /// from adopting a new ring (twice).
 const RARE_FAULT_MODEL_SEEDS: [u64; 5] = [2418, 4034, 5008, 8560, 10_471];
+/// Seeds with several writes that fail after a replica may have applied them. Most seeds have none.
+const PARTIAL_WRITE_SEEDS: [u64; 3] = [38, 43, 58];
 
 /// Runs a job in which no invariant may be violated. `flags` reproduce the job with `dynamo-sim`.
 fn check_job(job: &Job, flags: &str) -> Stats {
@@ -89,7 +91,10 @@ fn invariants_hold_for_every_pair_of_features() {
 fn guarantees_hold_without_exemptions_within_the_fault_model() {
     let count = case_count(1000, 30);
     let run = |seed| check_job(&Job::new(Knobs::within_fault_model(seed, &[])), "--fault-model");
-    let all_stats: Vec<Stats> = (1..=count).chain(RARE_FAULT_MODEL_SEEDS).map(run).collect();
+    let seeds = (1..=count)
+        .chain(RARE_FAULT_MODEL_SEEDS)
+        .chain(PARTIAL_WRITE_SEEDS);
+    let all_stats: Vec<Stats> = seeds.map(run).collect();
     assert!(
         sum(&all_stats, |stats| stats.acked) > 100 * count
             && sum(&all_stats, |stats| stats.hints_stored) > count
