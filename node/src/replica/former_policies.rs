@@ -226,10 +226,6 @@ impl LocalReplica {
     pub(crate) async fn on_policies_changed(&self, old_policies: &[BucketPolicy]) {
         self.reserve_bucket_sizes();
         let previous_run_ms = self.trust.read(Trust::snapshot_ms);
-        for old in old_policies.iter().filter(|old| old.ttl_ms.is_some()) {
-            let new = self.cluster.bucket(&old.name);
-            self.ttl_writes.on_policy_replaced(old, &new, previous_run_ms);
-        }
         let record = |policies: &mut FormerPolicies| {
             let mut has_changed = false;
             let current = self.cluster.membership.buckets();
@@ -244,6 +240,7 @@ impl LocalReplica {
                 .collect();
             for name in names {
                 let (old, new) = (by_name(old_policies, name), by_name(&current, name));
+                self.ttl_writes.on_policy_replaced(&old, &new, previous_run_ms);
                 has_changed |= policies.record_replacement(&old, &new, self.drain_deadline_ms());
             }
             has_changed

@@ -86,7 +86,8 @@ pub(super) async fn resolve(
     Ok(())
 }
 
-/// Makes the write set no expiry if it [removes](Command::removes_expiry) that of the stored value.
+/// Makes the written value permanent if the write [removes](Command::removes_expiry) the stored expiry. A put then
+/// has no expiry, and a CRDT update stores its infinite expiry.
 pub(super) async fn apply_ttl_removal(
     coordinator: &Arc<Coordinator>,
     rings: &Arc<ActiveRings>,
