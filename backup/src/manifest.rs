@@ -395,6 +395,7 @@ pub(crate) mod tests {
                 renewals: crdt::Renewals::Known,
                 value_bytes_max: 1 << 20,
                 heads: None,
+                has_own_expiry: false,
             };
             let version = crdt::create_version(counter, Some(&state), None, &mut epochs, update);
             state = version.unwrap().state;

@@ -540,6 +540,7 @@ fn sample_record() -> KeyState {
         expires_at_ms: None,
         op_id: None,
         content: Content::Value(Bytes::new()),
+        has_own_expiry: false,
     };
     KeyState::from_write(&Seen::new(), Dot { actor, counter: 1 }, sibling)
 }

@@ -10,8 +10,9 @@ use std::{collections::BTreeMap, fmt};
 use bytes::Bytes;
 
 use crate::crdt::{DataType, LeafType};
+use crate::formats::Formats;
 use crate::quorum::{Quorum, QuorumError, QuorumOverrides};
-use crate::version::{KeyState, open_frame, seal_frame};
+use crate::version::{KeyState, OWN_EXPIRY, open_frame, seal_frame};
 use crate::wire::{DecodeError, Reader, put_bytes, put_varint};
 
 pub mod former;
@@ -45,6 +46,8 @@ const FORMAT_VERSION: u8 = 1;
 const TTL_REMOVAL_DELAY_MS: u64 = 1000;
 /// The latest [`BucketPolicy::ttl_removed_ms`], in seconds: about 200 years.
 const TTL_REMOVED_S_MAX: u64 = 2 * TTL_MS_MAX / 1000;
+/// The [`BucketPolicy::ttl_removed_ms`] that is later than every write.
+pub const TTL_REMOVED_MS_MAX: u64 = TTL_REMOVED_S_MAX * 1000;
 
 /// The configuration of one bucket. Where `n`, `r` or `w` is `None`, the cluster's configuration applies.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -66,13 +69,15 @@ pub struct BucketPolicy {
     pub conflict: Conflict,
     /// Values expire this many milliseconds after they were written, 1..=[`TTL_MS_MAX`]; `None`: never.
     pub ttl_ms: Option<u64>,
-    /// The time at which the bucket's TTL was removed, in Unix milliseconds and whole seconds. 0 if the bucket has
-    /// a TTL, or never had one.
+    /// The time until which members may have applied the bucket's removed TTL, in Unix milliseconds and whole
+    /// seconds. 0 if the bucket has a TTL, or never had one.
     ///
     /// An update without a TTL renews the value while the bucket has a TTL, and otherwise keeps its expiry. If the
-    /// value was [written before](has_expiry_from_before) the removal, the update removes the expiry instead.
-    /// Otherwise the values that are in use would expire. A member that has still applied the TTL after this time
-    /// records the removal again.
+    /// expiry [may come from the removed TTL](has_removable_expiry), the update removes it instead. Otherwise the
+    /// values that are in use would expire.
+    ///
+    /// A member that is cut off can apply the TTL for any length of time, so this is [`TTL_REMOVED_MS_MAX`], and
+    /// writes mark the expiries to keep. A cluster that cannot write those marks yet records the time of the removal.
     pub ttl_removed_ms: u64,
     /// Whether reads in this bucket repair stale replicas, and whether they do so before or after replying.
     pub read_repair: ReadRepair,
@@ -287,20 +292,17 @@ impl BucketPolicy {
     }
 
     /// Returns this policy as the replacement of `current` at `wall_ms`, which records the removal of a TTL. A later
-    /// [`Self::ttl_removed_ms`] than that of `current` requests that the removal be recorded again.
+    /// [`Self::ttl_removed_ms`] than that of `current` also requests that a removal be recorded.
     #[must_use]
-    pub fn replacing(self, current: &Self, wall_ms: u64) -> Self {
-        if current.ttl_ms.is_some() || self.ttl_removed_ms > current.ttl_removed_ms {
-            self.with_ttl_removed_at(wall_ms.saturating_add(TTL_REMOVAL_DELAY_MS))
+    pub fn replacing(self, current: &Self, wall_ms: u64, formats: Formats) -> Self {
+        let time_ms = if current.ttl_ms.is_none() && self.ttl_removed_ms <= current.ttl_removed_ms {
+            current.ttl_removed_ms
+        } else if formats.can_write(OWN_EXPIRY) {
+            TTL_REMOVED_MS_MAX
         } else {
-            self.with_ttl_removed_at(current.ttl_removed_ms)
-        }
-    }
-
-    /// Returns the policy with which [`Self::replacing`] records the removal of the TTL again.
-    #[must_use]
-    pub fn with_ttl_removal_repeated(self) -> Self {
-        self.with_ttl_removed_at(u64::MAX)
+            wall_ms.saturating_add(TTL_REMOVAL_DELAY_MS)
+        };
+        self.with_ttl_removed_at(time_ms)
     }
 
     /// Sets [`Self::ttl_removed_ms`] to `time_ms`, rounded up, unless the policy has a TTL.
@@ -332,10 +334,12 @@ impl BucketPolicy {
     }
 }
 
-/// Returns true if a value of `record` that is live at `wall_ms` has an expiry, and was written before `time_ms`.
-pub fn has_expiry_from_before(record: &KeyState, time_ms: u64, wall_ms: u64) -> bool {
-    let mut live = record.live(wall_ms).into_iter();
-    live.any(|(_, sibling)| sibling.finite_expiry_ms().is_some() && sibling.stamp.ms() < time_ms)
+/// Returns true if a value of `record` that is live at `wall_ms` has an expiry that may come from the bucket's
+/// removed TTL, given [`BucketPolicy::ttl_removed_ms`].
+pub fn has_removable_expiry(record: &KeyState, ttl_removed_ms: u64, wall_ms: u64) -> bool {
+    record.live(wall_ms).into_iter().any(|(_, sibling)| {
+        sibling.finite_expiry_ms().is_some() && !sibling.has_own_expiry && sibling.stamp.ms() < ttl_removed_ms
+    })
 }
 
 impl Buckets {

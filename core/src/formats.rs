@@ -13,7 +13,7 @@ const FORMATS_FIRST: u32 = 1;
 pub const FORMATS_MIN: u32 = 5;
 /// The newest format generation that this release can read. Incremented by each release that changes a
 /// format.
-pub const FORMATS: u32 = 5;
+pub const FORMATS: u32 = 6;
 
 /// The format generations at which a release can run a cluster.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

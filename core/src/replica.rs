@@ -59,6 +59,8 @@ pub struct Update {
     pub stamp: Stamp,
     /// The value's expiry, in Unix milliseconds.
     pub expires_at_ms: Option<u64>,
+    /// See [`Sibling::with_own_expiry`].
+    pub has_own_expiry: bool,
 }
 
 /// A write to which the coordinator has assigned its unique id (dot), ready to be stored and replicated.
@@ -188,13 +190,16 @@ pub fn create_version(
         op_id,
         stamp,
         expires_at_ms,
+        has_own_expiry,
     } = update;
     let mut sibling = Sibling {
         stamp,
         expires_at_ms,
         op_id,
         content,
-    };
+        has_own_expiry: false,
+    }
+    .with_own_expiry(has_own_expiry);
     if let Some(stored) = stored {
         caps.check(stored, &sibling, &context)?;
         retry::cover_other_attempts(stored, &mut context);

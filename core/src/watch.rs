@@ -98,6 +98,7 @@ mod tests {
                 "" => Content::Tombstone,
                 value => Content::Value(Bytes::from_static(value.as_bytes())),
             },
+            has_own_expiry: false,
         };
         KeyState::from_write(before.seen(), Dot { actor, counter: 1 }, sibling)
     }

@@ -47,6 +47,7 @@ fn value(bytes: impl Into<Bytes>) -> Sibling {
         expires_at_ms: None,
         op_id: None,
         content: Content::Value(bytes.into()),
+        has_own_expiry: false,
     }
 }
 
@@ -175,6 +176,21 @@ fn key_states_match_golden_files() {
         let bytes = check_golden(&format!("state-v1-{name}"), &state.encode());
         assert_eq!(KeyState::decode(bytes), Ok(state), "{name}");
     }
+}
+
+#[test]
+fn record_with_its_own_expiry_matches_its_golden_file() {
+    let expiring = Sibling {
+        expires_at_ms: Some(1_700_000_060_000),
+        ..value("lease")
+    };
+    let record =
+        |sibling: Sibling| KeyState::from_write(&Seen::new(), dot(1, 0, 1), sibling.with_own_expiry(true));
+    let state = record(expiring);
+    let decoded = KeyState::decode(check_golden("state-v1-own-expiry", &state.encode())).unwrap();
+    assert!(decoded.has_own_expiry());
+    assert_eq!(decoded, state);
+    assert!(!record(value("permanent")).has_own_expiry());
 }
 
 #[test]
@@ -311,6 +327,7 @@ fn typed(data_type: DataType, first: TypedOperation, second: TypedOperation) -> 
             renewals: crdt::Renewals::Known,
             value_bytes_max: 1 << 20,
             heads: None,
+            has_own_expiry: false,
         };
         state = crdt::create_version(data_type, Some(&state), None, &mut epochs, update)
             .unwrap()
@@ -434,6 +451,7 @@ fn compacted_values_match_golden_files() {
             renewals: crdt::Renewals::Known,
             value_bytes_max: 1 << 20,
             heads: None,
+            has_own_expiry: false,
         };
         state = crdt::create_version(counter, Some(&state), None, &mut epochs, update)
             .unwrap()

@@ -43,6 +43,7 @@ impl Node {
             op_id: None,
             stamp: Stamp(0),
             expires_at_ms: None,
+            has_own_expiry: false,
         };
         let (record, entry) = (self.record.as_ref(), self.entry.as_ref());
         let outcome = replica::create_version(

@@ -236,6 +236,7 @@ impl World {
             op_id: None,
             stamp: Stamp(0),
             expires_at_ms: None,
+            has_own_expiry: false,
         };
         let replica = &mut self.replicas[client.node];
         let mut epochs = EpochAllocator::new(replica.incarnation, replica.next_epoch);

@@ -1,6 +1,6 @@
 //! The `finish-upgrade` command, which confirms that the cluster will never be downgraded.
 
-use dynamo_core::formats::FORMATS;
+use dynamo_core::formats::FORMATS_MIN;
 use dynamo_proto::admin::{FinishUpgradeRequest, admin_client::AdminClient};
 use serde_json::json;
 
@@ -20,12 +20,12 @@ pub(crate) async fn finish(global: &Global, options: &FinishUpgrade, output: Out
         let reply = admin
             .call(ATTEMPTED, FinishUpgradeRequest { dry_run }, send)
             .await?;
-        if reply.formats < FORMATS {
+        if reply.formats < FORMATS_MIN {
             return Err(Failure::older_release(ATTEMPTED));
         }
         Ok(reply)
     };
-    // A dry run first, because an older node would irreversibly finish the upgrade to its own release.
+    // A dry run first, because a node before the previous release would irreversibly finish the upgrade to its own release.
     let mut reply = call(true).await?;
     if options.yes {
         reply = call(false).await?;

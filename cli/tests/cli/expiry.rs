@@ -88,26 +88,29 @@ async fn restores_do_not_undo_the_removal_of_a_ttl() {
         run(&old, line).await;
     }
 
-    let assert_update_removes_expiry = async |ring: &LocalRing, bucket: &str| {
+    let assert_update_removes_only_the_buckets_ttl = async |ring: &LocalRing, bucket: &str| {
         assert!(
             expires(ring, bucket, "before").await,
             "{bucket}: an idle value keeps its expiry"
         );
         run(ring, &format!("-b {bucket} update counter before")).await;
         assert!(!expires(ring, bucket, "before").await, "{bucket}");
+        run(ring, &format!("-b {bucket} update counter after")).await;
+        assert!(
+            expires(ring, bucket, "after").await,
+            "{bucket}: a value keeps its own TTL"
+        );
     };
 
     run(&new, &format!("backup restore {path}/2")).await;
-    assert_update_removes_expiry(&new, "views").await;
-    run(&new, "-b views update counter after").await;
-    assert!(expires(&new, "views", "after").await);
+    assert_update_removes_only_the_buckets_ttl(&new, "views").await;
 
     // The removal is recorded only in the backup.
     run(&old, &format!("backup restore {path}/2 --only views --into copy")).await;
-    assert_update_removes_expiry(&old, "copy").await;
+    assert_update_removes_only_the_buckets_ttl(&old, "copy").await;
 
     // The removal is recorded only in the cluster.
     run(&old, "-b views delete before").await;
     run(&old, &format!("backup restore {path}/1 --only views")).await;
-    assert_update_removes_expiry(&old, "views").await;
+    assert_update_removes_only_the_buckets_ttl(&old, "views").await;
 }

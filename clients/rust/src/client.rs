@@ -39,6 +39,7 @@ pub struct Client {
     pub(crate) shared: Arc<Shared>,
     pub(crate) bucket: Arc<str>,
     pub(crate) quorums: Quorums,
+    pub(crate) has_removable_expiries: bool,
 }
 
 /// The values that a single-key read found, and whether the response omitted siblings.
@@ -89,6 +90,7 @@ impl Client {
             quorums: shared.settings.quorums,
             shared,
             bucket: BUCKET_DEFAULT.into(),
+            has_removable_expiries: false,
         })
     }
 
@@ -97,9 +99,8 @@ impl Client {
     #[must_use]
     pub fn with_bucket(&self, bucket: &str) -> Self {
         Self {
-            shared: Arc::clone(&self.shared),
             bucket: bucket.into(),
-            quorums: self.quorums,
+            ..self.clone()
         }
     }
 
@@ -109,6 +110,16 @@ impl Client {
     pub fn with_quorums(&self, quorums: Quorums) -> Self {
         Self {
             quorums: quorums.or(self.quorums),
+            ..self.clone()
+        }
+    }
+
+    /// Returns a handle for restoring values whose expiry came from their bucket's TTL. If that TTL has been
+    /// removed, a later update removes the expiry of a value that this handle wrote, instead of keeping it.
+    #[must_use]
+    pub fn with_removable_expiries(&self) -> Self {
+        Self {
+            has_removable_expiries: true,
             ..self.clone()
         }
     }
@@ -330,6 +341,7 @@ impl Client {
             zones: options.zones.map(Replicas::encode),
             expires_at_ms: 0,
             default_expires_at_ms: 0,
+            removable_expiry: self.has_removable_expiries,
             bucket_version: self.bucket_version(),
         })
     }

@@ -295,6 +295,7 @@ impl<Output: sealed::Output> Update<Output> {
             ttl_ms,
             initial_ttl_ms,
             keep_expiry: self.keep_expiry,
+            removable_expiry: self.client.has_removable_expiries,
         };
         let mut updated = if self.is_conditional {
             let (written, value) = self.client.update_if(message, options).await?;

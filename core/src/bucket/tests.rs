@@ -169,20 +169,31 @@ fn tenant_gets_half_of_the_slots_that_others_leave() {
 #[test]
 fn policy_records_the_removal_of_its_ttl_until_it_gets_a_new_one() {
     let without_ttl = || policy("carts-2", 8);
-    assert_eq!(without_ttl().replacing(&without_ttl(), 1500), without_ttl());
-    let removed = without_ttl().replacing(&full(), 1500);
-    assert_eq!(removed.ttl_removed_ms, 3000);
-    assert_eq!(without_ttl().replacing(&removed, 500_000), removed);
-    assert_eq!(removed.clone().replacing(&removed, 500_000), removed);
-    let repeated = without_ttl().with_ttl_removal_repeated();
-    assert_eq!(repeated.replacing(&removed, 500_000).ttl_removed_ms, 501_000);
-    assert_eq!(full().replacing(&removed, 500_000), full());
+    for (generation, first_ms, repeated_ms) in
+        [(5, 3000, 501_000), (6, TTL_REMOVED_MS_MAX, TTL_REMOVED_MS_MAX)]
+    {
+        let formats = Formats::finished(generation);
+        assert_eq!(
+            without_ttl().replacing(&without_ttl(), 1500, formats),
+            without_ttl()
+        );
+        let removed = without_ttl().replacing(&full(), 1500, formats);
+        assert_eq!(removed.ttl_removed_ms, first_ms);
+        assert_eq!(without_ttl().replacing(&removed, 500_000, formats), removed);
+        assert_eq!(removed.clone().replacing(&removed, 500_000, formats), removed);
+        let repeated = without_ttl().with_ttl_removed_at(TTL_REMOVED_MS_MAX);
+        assert_eq!(
+            repeated.replacing(&removed, 500_000, formats).ttl_removed_ms,
+            repeated_ms
+        );
+        assert_eq!(full().replacing(&removed, 500_000, formats), full());
+    }
 }
 
 #[test]
 fn removed_ttl_is_a_valid_ttl_of_a_century_for_earlier_releases() {
     for wall_ms in [0, 1_800_000_000_000, u64::MAX] {
-        let removed = policy("a", 8).replacing(&full(), wall_ms);
+        let removed = policy("a", 8).replacing(&full(), wall_ms, Formats::finished(5));
         let days = encode_ttl(&removed) / 86_400_000;
         assert!((36_450..36_600).contains(&days), "{days}");
         assert_eq!(BucketPolicy::decode(removed.encode()), Ok(removed));

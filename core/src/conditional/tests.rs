@@ -67,6 +67,7 @@ fn sibling(value: &'static str) -> Sibling {
         expires_at_ms: None,
         op_id: None,
         content: Content::Value(value.into()),
+        has_own_expiry: false,
     }
 }
 

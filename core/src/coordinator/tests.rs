@@ -305,6 +305,7 @@ fn record_until(counter: u64, content: Content, expires_at_ms: Option<u64>) -> K
         expires_at_ms,
         op_id: None,
         content,
+        has_own_expiry: false,
     };
     KeyState::from_write(&context, Dot { actor, counter }, sibling)
 }

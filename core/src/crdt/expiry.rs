@@ -140,6 +140,7 @@ mod tests {
             renewals: Renewals::Known,
             value_bytes_max: 1 << 20,
             heads: None,
+            has_own_expiry: false,
         };
         let mut epochs = EpochAllocator::new(Incarnation::first(u64::from(item) + 1), 1);
         let write = crdt::create_version(

@@ -35,6 +35,8 @@ pub struct TypedUpdate {
     pub expires_at_ms: Option<u64>,
     /// If true, an existing value keeps its expiry, and `expires_at_ms` applies only to a new value.
     pub keeps_expiry: bool,
+    /// See [`Sibling::with_own_expiry`].
+    pub has_own_expiry: bool,
     /// The current time in Unix milliseconds. The update ignores siblings that have expired by then.
     pub wall_ms: u64,
     /// Decides whether the update may supersede those siblings.
@@ -311,7 +313,9 @@ pub(super) fn apply_update(
         // The op id is stored in the value, where it outlives this sibling.
         op_id: None,
         content: Content::Value(content),
-    };
+        has_own_expiry: false,
+    }
+    .with_own_expiry(update.has_own_expiry);
     let delta = KeyState::from_write(&superseded, dot, sibling);
     let state = merge(Some(record.clone()), &delta).state;
     Ok(NewVersion {

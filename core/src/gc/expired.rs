@@ -71,6 +71,7 @@ mod tests {
             expires_at_ms,
             op_id: None,
             content: Content::Value("value".into()),
+            has_own_expiry: false,
         };
         KeyState::from_write(&Seen::new(), Dot { actor, counter: 1 }, sibling)
     }

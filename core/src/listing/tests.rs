@@ -41,6 +41,7 @@ fn state(context: &[Dot], dot: Dot, content: Content) -> KeyState {
         expires_at_ms: None,
         op_id: None,
         content,
+        has_own_expiry: false,
     };
     KeyState::from_write(&context.iter().copied().collect(), dot, sibling)
 }

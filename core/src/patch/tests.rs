@@ -18,6 +18,7 @@ fn record(values: &[&[u8]]) -> Bytes {
             expires_at_ms: None,
             op_id: None,
             content: Content::Value(Bytes::copy_from_slice(value)),
+            has_own_expiry: false,
         };
         state.merge(&KeyState::from_write(
             &Seen::new(),
@@ -139,6 +140,7 @@ fn patch_of_a_map_update_is_small_even_if_all_fields_are_equal() {
                 renewals: crdt::Renewals::Known,
                 value_bytes_max: usize::MAX,
                 heads: None,
+                has_own_expiry: false,
             };
             let write =
                 crdt::create_version(DataType::Map, Some(&state), entry.as_ref(), &mut epochs, update);

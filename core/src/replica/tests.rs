@@ -66,6 +66,7 @@ fn put(value: &'static str) -> Update {
         op_id: None,
         stamp: Stamp(0),
         expires_at_ms: None,
+        has_own_expiry: false,
     }
 }
 
@@ -427,6 +428,7 @@ impl Primary {
             op_id: None,
             stamp: self.hlc.tick(wall_ms),
             expires_at_ms: None,
+            has_own_expiry: false,
         };
         let (state, entry) = (self.node.state.as_ref(), self.node.entry.as_ref());
         let write = create_lww_version(state, entry, &mut self.node.epochs, update, wall_ms);
@@ -653,6 +655,7 @@ fn sibling(value: &'static str) -> Sibling {
         expires_at_ms,
         op_id,
         content,
+        has_own_expiry: false,
     }
 }
 

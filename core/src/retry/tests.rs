@@ -25,6 +25,7 @@ fn write_at(ms: u64, context: &[Dot], dot: Dot, value: &'static str) -> KeyState
         expires_at_ms: None,
         op_id: Some([value.as_bytes()[0]; 16]),
         content: Content::Value(Bytes::from_static(value.as_bytes())),
+        has_own_expiry: false,
     };
     KeyState::from_write(&context.iter().copied().collect(), dot, sibling)
 }
@@ -268,6 +269,7 @@ fn late_attempt_of_a_busy_key_is_dropped_if_a_newer_version_outlives_it() {
         expires_at_ms: Some(20),
         op_id: None,
         content: Content::Tombstone,
+        has_own_expiry: false,
     };
     let deleted = KeyState::from_write(&[dot(2)].into_iter().collect(), dot(3), backdated);
     assert!(late(&deleted, &write_at(10, &[dot(4)], dot(1), "x")));

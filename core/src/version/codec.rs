@@ -11,7 +11,7 @@
 //!   actor   = incarnation (8 bytes) ‖ epoch
 //!   run     = gap before the run (minus 1, except for the first run) ‖ length of the run minus 1
 //!   sibling = index of its actor in seen ‖ counter ‖ stamp (8 bytes) ‖ flags ‖ [expiry] ‖ [op id] ‖ [value]
-//!   flags   = 1 tombstone (no value follows), 2 expiry, 4 op id
+//!   flags   = 1 tombstone (no value follows), 2 expiry, 4 op id, 8 own expiry
 //! ```
 //!
 //! Numbers without a width are varints. The encoding is canonical: equal states have equal bytes, and
@@ -38,6 +38,9 @@ const HEAD_FORMAT_VERSION: u8 = 2;
 /// The version of the encoding of records with a head of another region.
 const HEADS_FORMAT_VERSION: u8 = 3;
 
+/// The format generation that adds [`Sibling::has_own_expiry`].
+pub const OWN_EXPIRY: u32 = 6;
+
 /// The size of the header of an encoded record or context: a format version byte and a 4-byte checksum.
 pub(crate) const FRAME_BYTES: usize = 5;
 
@@ -49,6 +52,7 @@ const SIBLING_BYTES_MIN: usize = 11;
 const FLAG_TOMBSTONE: u8 = 1;
 const FLAG_EXPIRY: u8 = 2;
 const FLAG_OP_ID: u8 = 4;
+const FLAG_OWN_EXPIRY: u8 = 8;
 
 impl KeyState {
     /// Encodes the record for storage or replication.
@@ -112,6 +116,13 @@ impl KeyState {
         }
         reader.finish()?;
         Ok(state)
+    }
+
+    /// Returns true if any stored sibling [has its own expiry](Sibling::has_own_expiry), so that the encoding needs
+    /// the format generation [`OWN_EXPIRY`].
+    pub fn has_own_expiry(&self) -> bool {
+        let is_marked = |part: &Self| part.siblings().values().any(|sibling| sibling.has_own_expiry);
+        is_marked(self.base()) || self.heads().iter().any(|head| is_marked(&head.write))
     }
 
     /// Returns true if an encoded record claims to have a head. Verifies nothing else.
@@ -335,7 +346,7 @@ fn read_siblings(reader: &mut Reader, seen: &Seen) -> Result<BTreeMap<Dot, Sibli
 fn read_sibling(reader: &mut Reader) -> Result<Sibling, DecodeError> {
     let stamp = Stamp(reader.fixed_u64()?);
     let flags = reader.byte()?;
-    if flags & !(FLAG_TOMBSTONE | FLAG_EXPIRY | FLAG_OP_ID) != 0 {
+    if flags & !(FLAG_TOMBSTONE | FLAG_EXPIRY | FLAG_OP_ID | FLAG_OWN_EXPIRY) != 0 {
         return Err(DecodeError::Invalid("flags of a sibling"));
     }
     let expires_at_ms = if flags & FLAG_EXPIRY == 0 {
@@ -358,6 +369,7 @@ fn read_sibling(reader: &mut Reader) -> Result<Sibling, DecodeError> {
         expires_at_ms,
         op_id,
         content,
+        has_own_expiry: flags & FLAG_OWN_EXPIRY != 0,
     })
 }
 
@@ -371,6 +383,9 @@ fn flags(sibling: &Sibling) -> u8 {
     }
     if sibling.op_id.is_some() {
         flags |= FLAG_OP_ID;
+    }
+    if sibling.has_own_expiry {
+        flags |= FLAG_OWN_EXPIRY;
     }
     flags
 }

@@ -27,7 +27,7 @@ mod state;
 mod truncate;
 
 pub(crate) use codec::FRAME_BYTES;
-pub use codec::STATE_FORMAT_VERSION;
+pub use codec::{OWN_EXPIRY, STATE_FORMAT_VERSION};
 pub(crate) use codec::{open_frame, put_actor, put_seen, read_actor, read_seen, seal_frame};
 pub use context::{CONTEXT_BYTES_MAX, Context, ContextError, ContextScope, WriteMarkers};
 pub use dot::{Actor, COUNTER_MAX, Dot};

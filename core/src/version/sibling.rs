@@ -27,6 +27,9 @@ pub struct Sibling {
     pub op_id: Option<OpId>,
     /// The value or tombstone.
     pub content: Content,
+    /// True if the expiry was set after the bucket's TTL had been removed, and so cannot come from that TTL. Needs
+    /// the format generation [`OWN_EXPIRY`](super::OWN_EXPIRY).
+    pub has_own_expiry: bool,
 }
 
 /// A value or a tombstone.
@@ -73,6 +76,14 @@ impl Sibling {
     /// Returns [`Self::expires_at_ms`], unless that is [`NO_EXPIRY_MS`](crate::bucket::NO_EXPIRY_MS).
     pub fn finite_expiry_ms(&self) -> Option<u64> {
         self.expires_at_ms.filter(|expiry_ms| *expiry_ms < u64::MAX)
+    }
+
+    /// Sets [`Self::has_own_expiry`] if `is_own` is true and the sibling is a value that expires. Other siblings
+    /// stay readable by earlier releases.
+    #[must_use]
+    pub fn with_own_expiry(mut self, is_own: bool) -> Self {
+        self.has_own_expiry = is_own && !self.is_tombstone() && self.finite_expiry_ms().is_some();
+        self
     }
 
     /// Returns true if the sibling is neither a tombstone nor expired at the current time `wall_ms`.

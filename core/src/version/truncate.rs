@@ -69,6 +69,7 @@ mod tests {
             expires_at_ms: None,
             op_id: None,
             content: Content::Value(Bytes::from_static(bytes.as_bytes())),
+            has_own_expiry: false,
         }
     }
 

@@ -81,6 +81,7 @@ impl Replica {
             op_id: None,
             stamp: Stamp(0),
             expires_at_ms,
+            has_own_expiry: false,
         };
         let entry = self.entries.get(key);
         let outcome = replica::create_version(

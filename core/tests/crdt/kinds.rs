@@ -33,6 +33,7 @@ fn put(node: &mut Replica, content: Content, context: &Seen) {
         op_id: None,
         stamp: Stamp(1),
         expires_at_ms: None,
+        has_own_expiry: false,
     };
     let (record, entry) = (node.record.as_ref(), node.entry.as_ref());
     let outcome =

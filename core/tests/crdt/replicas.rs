@@ -83,6 +83,7 @@ impl Replica {
             op_id: None,
             stamp: Stamp(1),
             expires_at_ms: Some(TOMBSTONE_EXPIRY_MS),
+            has_own_expiry: false,
         }
     }
 
@@ -153,6 +154,7 @@ pub(crate) fn update(operation: TypedOperation) -> TypedUpdate {
         renewals: crdt::Renewals::Known,
         value_bytes_max: 1 << 20,
         heads: None,
+        has_own_expiry: false,
     }
 }
 

@@ -18,6 +18,7 @@ fn tombstone(wall_ms: u64) -> KeyState {
         expires_at_ms: None,
         op_id: None,
         content: Content::Tombstone,
+        has_own_expiry: false,
     };
     KeyState::from_write(&Seen::new(), Dot { actor, counter: 1 }, sibling)
 }

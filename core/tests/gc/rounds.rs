@@ -493,6 +493,7 @@ fn model_merge_matches_key_state_merge() {
         expires_at_ms: None,
         op_id: None,
         content: Content::Tombstone,
+        has_own_expiry: false,
     };
     let bits = |set: u8| (0..3).map(|bit| 1 << bit).filter(move |bit| set & bit > 0);
     // Build a state from its live writes, each with the superseded dots as its context.
@@ -541,6 +542,7 @@ fn new_actor_protects_a_recreated_record_from_stale_states() {
             op_id: None,
             stamp: Stamp::default(),
             expires_at_ms: None,
+            has_own_expiry: false,
         };
         create_version(record, entry, &mut epochs, update, SiblingCaps::NONE).unwrap()
     };

@@ -75,6 +75,7 @@ fn state(random: &mut XorShift) -> KeyState {
             expires_at_ms,
             op_id,
             content,
+            has_own_expiry: false,
         };
         let mut context = seen(random);
         let dot = loop {
@@ -137,6 +138,7 @@ fn typed(random: &mut XorShift) -> Bytes {
             renewals: crdt::Renewals::Known,
             value_bytes_max: 1 << 20,
             heads: None,
+            has_own_expiry: false,
         };
         let mut epochs = EpochAllocator::new(
             Incarnation {

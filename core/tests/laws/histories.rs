@@ -181,6 +181,7 @@ impl History {
             op_id,
             stamp: Stamp(u64::from(self.operations)),
             expires_at_ms: None,
+            has_own_expiry: false,
         }
     }
 

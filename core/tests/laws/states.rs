@@ -27,6 +27,7 @@ fn put(stored: &KeyState, context: Seen, content: Content) -> replica::NewVersio
         op_id: None,
         stamp: Stamp(1),
         expires_at_ms: None,
+        has_own_expiry: false,
     };
     replica::create_version(
         Some(stored),

@@ -61,14 +61,21 @@ pub(crate) fn content() -> impl Strategy<Value = Content> {
 
 pub(crate) fn sibling() -> impl Strategy<Value = Sibling> {
     let op_id = prop::option::of((0..3u8).prop_map(|id| [id; 16]));
-    (any::<u64>(), prop::option::of(any::<u64>()), op_id, content()).prop_map(
-        |(stamp, expires_at_ms, op_id, content)| Sibling {
-            stamp: Stamp(stamp),
-            expires_at_ms,
-            op_id,
-            content,
-        },
+    (
+        any::<(u64, bool)>(),
+        prop::option::of(any::<u64>()),
+        op_id,
+        content(),
     )
+        .prop_map(
+            |((stamp, has_own_expiry), expires_at_ms, op_id, content)| Sibling {
+                stamp: Stamp(stamp),
+                expires_at_ms,
+                op_id,
+                content,
+                has_own_expiry,
+            },
+        )
 }
 
 /// Returns the sibling for `dot`. Equal dots always give equal siblings.
@@ -83,6 +90,7 @@ pub(crate) fn sibling_for(dot: Dot) -> Sibling {
         expires_at_ms: None,
         op_id,
         content,
+        has_own_expiry: false,
     }
 }
 

@@ -7,7 +7,7 @@
 use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
 use dynamo_core::{
-    bucket::{BucketPolicy, PolicyError, former::FormerPolicies, limits::BucketLimits},
+    bucket::{BucketPolicy, PolicyError, TTL_REMOVED_MS_MAX, former::FormerPolicies, limits::BucketLimits},
     membership::DeltaRequest,
     mutant,
     regions::Roster,
@@ -93,28 +93,10 @@ pub(crate) async fn set(
     }
     // Values that are written after the response must not count as written under a removed TTL.
     let remaining_ms = set.ttl_removed_ms.saturating_sub(replica.cluster.clock.now_ms());
-    if remaining_ms > 0 {
+    if remaining_ms > 0 && set.ttl_removed_ms < TTL_REMOVED_MS_MAX {
         sleep_until(deadline.min(Instant::now() + Duration::from_millis(remaining_ms))).await;
     }
     Ok((set, unreachable))
-}
-
-/// Records the removal of the bucket's TTL again, as of now. Does nothing if the bucket has no removed TTL.
-///
-/// # Errors
-/// As [`set`].
-pub(crate) async fn repeat_ttl_removal(replica: &Arc<LocalReplica>, bucket: &str) -> Result<(), Failure> {
-    mutant!("LateWritesKeepRemovedTtl", return Ok(()));
-    let policy = replica.cluster.bucket(bucket);
-    if policy.ttl_removed_ms > 0 {
-        let condition = PolicyCondition::IfVersion(policy.version);
-        set(replica, policy.with_ttl_removal_repeated(), None, condition, &[]).await?;
-        tracing::info!(
-            bucket,
-            "recorded the removal of the bucket's TTL again, to include this node's late writes"
-        );
-    }
-    Ok(())
 }
 
 /// Makes the reads of all reachable members overlap the writes under `new`, before any member writes under

@@ -56,7 +56,6 @@ pub(super) async fn gossip_loop(maintenance: Arc<Maintenance>) {
     tokio::join!(
         gossip_periodically(&maintenance),
         retire_policies_periodically(&maintenance.replica),
-        repeat_late_ttl_removals(&maintenance.replica),
         clock_check::run(&maintenance.cluster),
         locations::run(&maintenance.cluster)
     );
@@ -66,20 +65,6 @@ async fn retire_policies_periodically(replica: &Arc<LocalReplica>) {
     loop {
         tokio::time::sleep(clock::until_next_tick(RETIRE_INTERVAL)).await;
         Box::pin(policies::retire_former(replica)).await;
-    }
-}
-
-async fn repeat_late_ttl_removals(replica: &Arc<LocalReplica>) {
-    loop {
-        let bucket = replica.ttl_writes.next_late().await;
-        while let Err(failure) = Box::pin(policies::repeat_ttl_removal(replica, &bucket)).await {
-            tracing::debug!(
-                bucket,
-                ?failure,
-                "failed to record the removal of the bucket's TTL again"
-            );
-            tokio::time::sleep(GOSSIP_INTERVAL).await;
-        }
     }
 }
 

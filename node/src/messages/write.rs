@@ -40,6 +40,8 @@ pub(crate) struct Command {
     pub(crate) keeps_expiry: bool,
     /// [`BucketPolicy::ttl_removed_ms`] if the write keeps the value's expiry only for lack of a TTL, and otherwise 0.
     pub(crate) ttl_removed_ms: u64,
+    /// If true, the written value [has its own expiry](dynamo_core::version::Sibling::has_own_expiry), if any.
+    pub(crate) has_own_expiry: bool,
     pub(crate) quorum: Quorum,
     /// The version of the bucket policy that the request was validated against.
     pub(crate) bucket_version: u64,
@@ -103,6 +105,8 @@ pub(crate) struct WriteRules<'a> {
     pub(crate) value_bytes_max: usize,
     /// The time from which TTLs count, in Unix milliseconds.
     pub(crate) now_ms: u64,
+    /// True if the bucket's TTL was removed, and the cluster can mark the expiries that were set since.
+    pub(crate) marks_own_expiry: bool,
 }
 
 /// A client's write request, before validation.
@@ -380,6 +384,7 @@ fn put_command(
         expires_at_ms,
         keeps_expiry: false,
         ttl_removed_ms: if is_implicit { policy.ttl_removed_ms } else { 0 },
+        has_own_expiry: rules.marks_own_expiry && !put.removable_expiry,
         quorum: convert::quorum(&rules.quorum, &overrides)?,
         bucket_version: policy.version,
         returns_value: false,
@@ -421,6 +426,7 @@ fn delete_command(
         expires_at_ms,
         keeps_expiry: false,
         ttl_removed_ms: 0,
+        has_own_expiry: false,
         quorum: convert::quorum(&rules.quorum, &overrides)?,
         bucket_version: policy.version,
         returns_value: false,
@@ -483,6 +489,7 @@ fn update_command(
         expires_at_ms,
         keeps_expiry,
         ttl_removed_ms: if is_implicit { policy.ttl_removed_ms } else { 0 },
+        has_own_expiry: rules.marks_own_expiry && !update.removable_expiry,
         quorum: convert::quorum(&rules.quorum, &overrides)?,
         bucket_version: policy.version,
         returns_value: update.return_value,

@@ -17,7 +17,6 @@ use dynamo_core::{
     coordinator::Candidate,
     mutant,
     quorum::Quorum,
-    trust::Trust,
 };
 use dynamo_proto::peer::GossipDelta;
 use dynamo_storage::{Batch, DataKey, KeySpace, Store, format};
@@ -221,11 +220,9 @@ impl LocalReplica {
     }
 
     /// Records the replica counts of the policies that were changed or deleted since `old_policies`, a result
-    /// of `Membership::buckets` (sorted by name). Also starts to count the sizes of buckets with new limits, and
-    /// detects the late removal of a TTL.
+    /// of `Membership::buckets` (sorted by name). Also starts to count the sizes of buckets with new limits.
     pub(crate) async fn on_policies_changed(&self, old_policies: &[BucketPolicy]) {
         self.reserve_bucket_sizes();
-        let previous_run_ms = self.trust.read(Trust::snapshot_ms);
         let record = |policies: &mut FormerPolicies| {
             let mut has_changed = false;
             let current = self.cluster.membership.buckets();
@@ -240,7 +237,6 @@ impl LocalReplica {
                 .collect();
             for name in names {
                 let (old, new) = (by_name(old_policies, name), by_name(&current, name));
-                self.ttl_writes.on_policy_replaced(&old, &new, previous_run_ms);
                 has_changed |= policies.record_replacement(&old, &new, self.drain_deadline_ms());
             }
             has_changed

@@ -24,7 +24,6 @@ mod ring_changes;
 pub(crate) mod rollback;
 mod scan;
 mod trust;
-mod ttl_writes;
 mod votes;
 mod write;
 
@@ -34,7 +33,7 @@ use dynamo_core::{anti_entropy::ExchangeSchedule, health::Use, regions::RegionSt
 use dynamo_storage::DataKey;
 use parking_lot::Mutex;
 
-use self::{dead_members::DeadMemberState, former_policies::FormerPolicyState, ttl_writes::TtlWrites};
+use self::{dead_members::DeadMemberState, former_policies::FormerPolicyState};
 use crate::{
     cluster::{ActiveRings, Cluster},
     config::Config,
@@ -61,7 +60,6 @@ pub(crate) struct LocalReplica {
     pub(crate) trust: StoreTrust,
     pub(crate) restore: SharedRestore,
     pub(crate) dead: DeadMemberState,
-    pub(crate) ttl_writes: TtlWrites,
     security: Arc<Security>,
     /// The name of a quarantined store that may have the only copy of some keys.
     pub(crate) unsalvaged_store: Mutex<Option<String>>,
@@ -84,7 +82,6 @@ impl LocalReplica {
         let replica = Self {
             schedule: Mutex::new(ExchangeSchedule::new(config.background.exchange_interval_ms)),
             former_policies: FormerPolicyState::default(),
-            ttl_writes: TtlWrites::default(),
             dead: DeadMemberState::load(&*records.store),
             config,
             metrics,

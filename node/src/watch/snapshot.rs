@@ -396,6 +396,7 @@ mod tests {
             } else {
                 Content::Value(value.into())
             },
+            has_own_expiry: false,
         };
         snapshot.advance(
             key.as_bytes(),

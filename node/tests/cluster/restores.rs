@@ -7,8 +7,8 @@ use dynamo_core::{
     version::{Actor, Content, Dot, KeyState, Seen, Sibling, Stamp},
 };
 use dynamo_proto::admin::{
-    CallOffRequest, RestoreRequest, RestoreResponse, RestoredRequest, RestoringRequest, StoredRecord,
-    TakeInRequest, backup_client::BackupClient, restoring_response::Stage,
+    BootstrapRequest, CallOffRequest, RestoreRequest, RestoreResponse, RestoredRequest, RestoringRequest,
+    StoredRecord, TakeInRequest, backup_client::BackupClient, restoring_response::Stage,
 };
 use tonic::{Code, Status, transport::Channel};
 
@@ -23,15 +23,20 @@ fn backup(cluster: &Cluster, index: usize) -> BackupClient<Channel> {
 
 /// Returns a backup record, as written by a node of the original cluster.
 fn backup_record(key: u32) -> StoredRecord {
+    record_with_own_expiry(key, None)
+}
+
+fn record_with_own_expiry(key: u32, expires_at_ms: Option<u64>) -> StoredRecord {
     let actor = Actor {
         incarnation: 0xdead,
         epoch: 1,
     };
     let sibling = Sibling {
         stamp: Stamp(1),
-        expires_at_ms: None,
+        expires_at_ms,
         op_id: None,
         content: Content::Value("old".into()),
+        has_own_expiry: expires_at_ms.is_some(),
     };
     let name = format!("key-{key}");
     StoredRecord {
@@ -212,4 +217,28 @@ async fn cancelled_restore_leaves_only_client_writes() {
         "nothing left to cancel"
     );
     assert_eq!(stage(&cluster, 0).await, Stage::Unspecified);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn records_of_a_newer_format_are_restored_only_after_the_upgrade_is_finished() {
+    let cluster = Cluster::unassigned(ClusterSpec::fast(3, 0)).await;
+    let request = BootstrapRequest {
+        upgrade_finished: false,
+        ..cluster.bootstrap_request()
+    };
+    cluster.form(request).await;
+    cluster.wait_ready().await;
+    begin_restore(&cluster, 0, false).await.unwrap();
+    let take_in = async || {
+        let request = TakeInRequest {
+            restore_id: RESTORE_ID,
+            records: vec![record_with_own_expiry(0, Some(4_000_000_000_000))],
+        };
+        backup(&cluster, 0).take_in(request).await
+    };
+    let status = take_in().await.unwrap_err();
+    assert_eq!(status.code(), Code::FailedPrecondition);
+    assert!(status.message().contains("dynamoctl finish-upgrade"), "{status}");
+    crate::upgrade::finish(&cluster, 0, false).await.unwrap();
+    take_in().await.unwrap();
 }

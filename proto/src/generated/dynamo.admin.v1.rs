@@ -1289,8 +1289,9 @@ pub struct Bucket {
     /// Set by the server. Increases with every change.
     #[prost(uint64, tag = "8")]
     pub version: u64,
-    /// The time at which the bucket's TTL was removed, in Unix milliseconds, or 0. An update removes the expiry of
-    /// a value that was written before that time. Set by the server, to the present if a request has a later time.
+    /// 0 unless the bucket's TTL was removed. Otherwise the time until which members may have applied that TTL, in
+    /// Unix milliseconds: in the distant future from format generation 6 on. Set by the server, which also records a
+    /// removal if a request has a later time than the current policy.
     #[prost(uint64, tag = "9")]
     pub ttl_removed_ms: u64,
 }

@@ -266,6 +266,10 @@ pub struct PutRequest {
     pub default_expires_at_ms: u64,
     #[prost(message, optional, tag = "14")]
     pub attempt: ::core::option::Option<Attempt>,
+    /// The expiry is copied from a value that got it from the bucket's TTL, as in a restore. If that TTL has been
+    /// removed, a later update removes the expiry instead of keeping it.
+    #[prost(bool, tag = "15")]
+    pub removable_expiry: bool,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct OverwriteRequest {
@@ -713,6 +717,9 @@ pub struct UpdateRequest {
     pub keep_expiry: bool,
     #[prost(message, optional, tag = "20")]
     pub attempt: ::core::option::Option<Attempt>,
+    /// See PutRequest.
+    #[prost(bool, tag = "21")]
+    pub removable_expiry: bool,
     #[prost(oneof = "update_request::Operation", tags = "3, 4, 5, 6, 7")]
     pub operation: ::core::option::Option<update_request::Operation>,
 }

@@ -62,6 +62,7 @@ fn update(value: &str) -> Update {
         op_id: None,
         stamp: Stamp(1),
         expires_at_ms: None,
+        has_own_expiry: false,
     }
 }
 

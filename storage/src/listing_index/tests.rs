@@ -30,6 +30,7 @@ fn state() -> KeyState {
         expires_at_ms: None,
         op_id: None,
         content: Content::Value(Bytes::from_static(b"value")),
+        has_own_expiry: false,
     };
     KeyState::from_write(&Seen::new(), Dot { actor, counter: 1 }, sibling)
 }

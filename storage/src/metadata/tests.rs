@@ -499,6 +499,7 @@ fn first_dot(epochs: &mut EpochAllocator) -> Dot {
         op_id: None,
         stamp: Stamp(1),
         expires_at_ms: None,
+        has_own_expiry: false,
     };
     replica::create_version(None, None, epochs, update, replica::SiblingCaps::NONE)
         .unwrap()

@@ -55,6 +55,7 @@ fn delta(id: u64) -> KeyState {
         op_id: None,
         stamp: Stamp(1),
         expires_at_ms: None,
+        has_own_expiry: false,
     };
     let write = replica::create_version(None, None, &mut epochs(id), update, SiblingCaps::NONE);
     write.unwrap().delta

@@ -85,6 +85,7 @@ fn update(value: &'static str) -> Update {
         op_id: None,
         stamp: Stamp(1),
         expires_at_ms: None,
+        has_own_expiry: false,
     }
 }
 

@@ -101,6 +101,7 @@ pub(crate) fn update(number: u64, length: usize, context: Seen) -> Update {
         op_id: None,
         stamp: Stamp(1),
         expires_at_ms: None,
+        has_own_expiry: false,
     }
 }
 

@@ -63,10 +63,13 @@ pub enum Feature {
     RarePaths,
     /// Request rate limits and storage quotas that delay and reject requests.
     Limits,
+    /// Buckets whose TTL has been removed, so that writes mark the expiries that they set.
+    RemovedTtls,
 }
 
 /// The pairs of features that the simulator does not run together.
-const EXCLUSIVE_PAIRS: [(Feature, Feature); 3] = [
+const EXCLUSIVE_PAIRS: [(Feature, Feature); 4] = [
+    (Feature::Upgrade, Feature::RemovedTtls),
     (Feature::Regions, Feature::Upgrade),
     (Feature::LostRegions, Feature::Upgrade),
     (Feature::RegionSettings, Feature::Upgrade),
@@ -87,7 +90,12 @@ impl Feature {
             | Self::Maintenance
             | Self::RarePaths
             | Self::WrongClocks => 300,
-            Self::AimedFaults | Self::Churn | Self::Restore | Self::Upgrade | Self::DiskLoss => 200,
+            Self::RemovedTtls
+            | Self::AimedFaults
+            | Self::Churn
+            | Self::Restore
+            | Self::Upgrade
+            | Self::DiskLoss => 200,
             Self::BucketRestore
             | Self::DeadMembers
             | Self::Regions
@@ -125,6 +133,7 @@ impl Feature {
             Self::WriterShards => knobs.writer_shards > 1,
             Self::RarePaths => knobs.rare_paths,
             Self::Limits => knobs.limits_buckets,
+            Self::RemovedTtls => knobs.removed_ttls,
         }
     }
 }
@@ -173,6 +182,8 @@ impl Knobs {
         knobs.observers = has(Feature::Observers);
         knobs.maintenance = has(Feature::Maintenance);
         knobs.upgrade = has(Feature::Upgrade);
+        // Before the upgrade is finished, each request for a removal would move its time.
+        knobs.removed_ttls = has(Feature::RemovedTtls) && !knobs.upgrade;
         knobs.limits_buckets = has(Feature::Limits);
         knobs.rare_paths = has(Feature::RarePaths);
         knobs.background_per_s = (knobs.rare_paths && rng.coin()).then(|| [3000, 5000][rng.index(2)]);

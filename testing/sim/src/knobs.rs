@@ -79,6 +79,8 @@ pub struct Knobs {
     pub mixed_keys: usize,
     /// The HTTP clients give their writes a TTL that outlasts the run.
     pub long_ttls: bool,
+    /// The policies of all buckets record a removed TTL.
+    pub removed_ttls: bool,
     /// The HTTP clients make their sets large enough to be replicated as patches.
     pub large_sets: bool,
     /// At the end of the run, a client repeats a write after its receipt has expired.
@@ -321,6 +323,7 @@ impl Knobs {
             conditional_keys: 0,
             mixed_keys: 0,
             long_ttls: false,
+            removed_ttls: false,
             large_sets: false,
             outlasts_receipts: false,
             compacts: false,

@@ -18,7 +18,7 @@ use bytes::Bytes;
 use dynamo_backup::{Record, Slice, restore::Restorer};
 use dynamo_client::Error;
 use dynamo_core::{
-    bucket::{Conflict, NO_EXPIRY_MS, has_expiry_from_before},
+    bucket::{Conflict, NO_EXPIRY_MS, has_removable_expiry},
     listing::Position,
     version::KeyState,
     visibility,
@@ -68,6 +68,7 @@ struct BackedUpKey {
     desired: DesiredKey,
     /// True if the key has a CRDT value beside its plain values. A bucket accepts only one kind of value.
     is_mixed: bool,
+    has_removable_expiry: bool,
 }
 
 /// Per-key outcomes of a single-bucket restore, for the final summary.
@@ -237,13 +238,13 @@ pub(super) async fn restore_bucket(
     } else {
         Mode::Create
     };
+    let loader = |client| {
+        let throttle = Throttle::new(CONCURRENCY, options.give_up_after);
+        Loader::new(client, mode, throttle, &on_retry)
+    };
     let restorer = BucketRestorer {
-        loader: Loader::new(
-            client,
-            mode,
-            Throttle::new(CONCURRENCY, options.give_up_after),
-            &on_retry,
-        ),
+        removable_expiry_loader: loader(client.with_removable_expiries()),
+        loader: loader(client),
         byte_cap: Box::pin(ByteCap::fetch(global, cluster.as_ref(), output)).await,
         bucket,
         prefix: prefix.as_bytes(),
@@ -255,8 +256,9 @@ pub(super) async fn restore_bucket(
     if total.is_empty() {
         missing.explain(&source.backup)?;
     }
-    if restorer.predates_ttl_removal.load(Relaxed) {
-        retry_if_changed(|| target::repeat_ttl_removal(global, into)).await?;
+    if restorer.predates_ttl_removal.load(Relaxed)
+        && retry_if_changed(|| target::record_ttl_removal(global, into)).await?
+    {
         output.note(&format!(
             "some restored values have an expiry from a removed TTL, so the next update without a TTL removes the \
              expiry of any value that is now in bucket {into:?}"
@@ -323,6 +325,8 @@ async fn raise_tokens(cluster: &Cluster<'_>, source: &OpenBackup, output: Output
 
 struct BucketRestorer<'a> {
     loader: Loader<'a>,
+    /// Writes the keys whose expiry may come from a removed TTL.
+    removable_expiry_loader: Loader<'a>,
     byte_cap: ByteCap,
     bucket: &'a str,
     prefix: &'a [u8],
@@ -425,9 +429,8 @@ impl BucketRestorer<'_> {
         }
         // Nodes of earlier releases return `NO_EXPIRY_MS` to clients, so send it only where it is needed.
         let no_expiry = self.target.may_have_ttl.then_some(NO_EXPIRY_MS);
-        if has_expiry_from_before(&state, self.target.ttl_removed_ms, now_ms) {
-            self.predates_ttl_removal.store(true, Relaxed);
-        }
+        let has_removable_expiry = has_removable_expiry(&state, self.target.ttl_removed_ms, now_ms);
+        self.predates_ttl_removal.fetch_or(has_removable_expiry, Relaxed);
         let plain = visible.plain.iter().filter_map(|(_, sibling)| {
             Some(Content::Plain(Plain {
                 value: sibling.value()?.clone(),
@@ -449,16 +452,21 @@ impl BucketRestorer<'_> {
         Ok(Some(BackedUpKey {
             desired: DesiredKey::exact(position.key(), contents),
             is_mixed,
+            has_removable_expiry,
         }))
     }
 
     async fn put(&self, batch: Vec<BackedUpKey>, bytes: usize, tally: &mut Tally) -> Result<(), Failure> {
         self.byte_cap.acquire(bytes).await;
-        let (keys, mixed): (Vec<_>, Vec<_>) =
-            batch.into_iter().map(|key| (key.desired, key.is_mixed)).unzip();
-        let outcomes = Box::pin(self.loader.store(&keys)).await;
-        for ((desired, is_mixed), outcome) in keys.iter().zip(mixed).zip(outcomes) {
-            tally.count(&desired.key, is_mixed, outcome)?;
+        let (removable, others): (Vec<_>, Vec<_>) =
+            batch.into_iter().partition(|key| key.has_removable_expiry);
+        for (loader, batch) in [(&self.removable_expiry_loader, removable), (&self.loader, others)] {
+            let (keys, mixed): (Vec<_>, Vec<_>) =
+                batch.into_iter().map(|key| (key.desired, key.is_mixed)).unzip();
+            let outcomes = Box::pin(loader.store(&keys)).await;
+            for ((desired, is_mixed), outcome) in keys.iter().zip(mixed).zip(outcomes) {
+                tally.count(&desired.key, is_mixed, outcome)?;
+            }
         }
         Ok(())
     }

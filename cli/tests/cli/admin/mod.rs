@@ -4,7 +4,7 @@
 use std::sync::Mutex;
 
 use bytes::Bytes;
-use dynamo_core::{crdt, formats::FORMATS};
+use dynamo_core::{crdt, formats::FORMATS_MIN};
 use dynamo_proto::{
     admin::{
         AcceptLossRequest, AcceptLossResponse, ActorCounter, Availability, BootstrapRequest,
@@ -35,9 +35,9 @@ pub(crate) async fn start() -> String {
     start_with(healthy()).await
 }
 
-/// Starts the service with the given cluster availability, and returns its address.
+/// Starts the service of the previous release with the given cluster availability, and returns its address.
 pub(crate) async fn start_with(availability: Availability) -> String {
-    serve(availability, FORMATS).await
+    serve(availability, FORMATS_MIN).await
 }
 
 /// Starts the service of a node that is too old to report a format generation, and returns its address.
@@ -494,7 +494,7 @@ impl Admin for FakeAdmin {
     ) -> Result<Response<FinishUpgradeResponse>, Status> {
         // The upgrade is unfinished. Only the request that finishes it reports an unreached member.
         let is_dry_run = request.into_inner().dry_run;
-        if !is_dry_run && self.formats < FORMATS {
+        if !is_dry_run && self.formats < FORMATS_MIN {
             return Err(Status::internal(
                 "the upgrade to a release that is too old was finished",
             ));

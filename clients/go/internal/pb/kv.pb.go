@@ -1230,8 +1230,11 @@ type PutRequest struct {
 	// passes the expiry that it read, so that the value keeps it.
 	DefaultExpiresAtMs uint64   `protobuf:"varint,13,opt,name=default_expires_at_ms,json=defaultExpiresAtMs,proto3" json:"default_expires_at_ms,omitempty"`
 	Attempt            *Attempt `protobuf:"bytes,14,opt,name=attempt,proto3" json:"attempt,omitempty"`
-	unknownFields      protoimpl.UnknownFields
-	sizeCache          protoimpl.SizeCache
+	// The expiry is copied from a value that got it from the bucket's TTL, as in a restore. If that TTL has been
+	// removed, a later update removes the expiry instead of keeping it.
+	RemovableExpiry bool `protobuf:"varint,15,opt,name=removable_expiry,json=removableExpiry,proto3" json:"removable_expiry,omitempty"`
+	unknownFields   protoimpl.UnknownFields
+	sizeCache       protoimpl.SizeCache
 }
 
 func (x *PutRequest) Reset() {
@@ -1360,6 +1363,13 @@ func (x *PutRequest) GetAttempt() *Attempt {
 		return x.Attempt
 	}
 	return nil
+}
+
+func (x *PutRequest) GetRemovableExpiry() bool {
+	if x != nil {
+		return x.RemovableExpiry
+	}
+	return false
 }
 
 type OverwriteRequest struct {
@@ -3107,10 +3117,12 @@ type UpdateRequest struct {
 	InitialTtlMs uint64 `protobuf:"varint,18,opt,name=initial_ttl_ms,json=initialTtlMs,proto3" json:"initial_ttl_ms,omitempty"`
 	// If neither the request nor the bucket sets an expiry, keep the value's expiry instead of removing it. The
 	// client libraries always set this field.
-	KeepExpiry    bool     `protobuf:"varint,19,opt,name=keep_expiry,json=keepExpiry,proto3" json:"keep_expiry,omitempty"`
-	Attempt       *Attempt `protobuf:"bytes,20,opt,name=attempt,proto3" json:"attempt,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
+	KeepExpiry bool     `protobuf:"varint,19,opt,name=keep_expiry,json=keepExpiry,proto3" json:"keep_expiry,omitempty"`
+	Attempt    *Attempt `protobuf:"bytes,20,opt,name=attempt,proto3" json:"attempt,omitempty"`
+	// See PutRequest.
+	RemovableExpiry bool `protobuf:"varint,21,opt,name=removable_expiry,json=removableExpiry,proto3" json:"removable_expiry,omitempty"`
+	unknownFields   protoimpl.UnknownFields
+	sizeCache       protoimpl.SizeCache
 }
 
 func (x *UpdateRequest) Reset() {
@@ -3298,6 +3310,13 @@ func (x *UpdateRequest) GetAttempt() *Attempt {
 		return x.Attempt
 	}
 	return nil
+}
+
+func (x *UpdateRequest) GetRemovableExpiry() bool {
+	if x != nil {
+		return x.RemovableExpiry
+	}
+	return false
 }
 
 type isUpdateRequest_Operation interface {
@@ -5299,7 +5318,7 @@ const file_dynamo_rs_kv_internal_pb_kv_proto_rawDesc = "" +
 	"\aVersion\x12\x14\n" +
 	"\x05value\x18\x01 \x01(\fR\x05value\x12\"\n" +
 	"\rwritten_at_ms\x18\x02 \x01(\x04R\vwrittenAtMs\x12\"\n" +
-	"\rexpires_at_ms\x18\x03 \x01(\x04R\vexpiresAtMs\"\x88\x04\n" +
+	"\rexpires_at_ms\x18\x03 \x01(\x04R\vexpiresAtMs\"\xb3\x04\n" +
 	"\n" +
 	"PutRequest\x12\x16\n" +
 	"\x06bucket\x18\x01 \x01(\tR\x06bucket\x12\x10\n" +
@@ -5316,7 +5335,8 @@ const file_dynamo_rs_kv_internal_pb_kv_proto_rawDesc = "" +
 	"\rexpires_at_ms\x18\v \x01(\x04R\vexpiresAtMs\x12%\n" +
 	"\x0ebucket_version\x18\f \x01(\x04R\rbucketVersion\x121\n" +
 	"\x15default_expires_at_ms\x18\r \x01(\x04R\x12defaultExpiresAtMs\x126\n" +
-	"\aattempt\x18\x0e \x01(\v2\x1c.dynamo.rs.kv.client.AttemptR\aattempt\"\xa1\x01\n" +
+	"\aattempt\x18\x0e \x01(\v2\x1c.dynamo.rs.kv.client.AttemptR\aattempt\x12)\n" +
+	"\x10removable_expiry\x18\x0f \x01(\bR\x0fremovableExpiry\"\xa1\x01\n" +
 	"\x10OverwriteRequest\x121\n" +
 	"\x03put\x18\x01 \x01(\v2\x1f.dynamo.rs.kv.client.PutRequestR\x03put\x12+\n" +
 	"\x01r\x18\x02 \x01(\v2\x1d.dynamo.rs.kv.client.ReplicasR\x01r\x12-\n" +
@@ -5450,7 +5470,7 @@ const file_dynamo_rs_kv_internal_pb_kv_proto_rawDesc = "" +
 	"\x06weight\x18\x03 \x01(\rR\x06weight\x12%\n" +
 	"\x0eclient_address\x18\x04 \x01(\tR\rclientAddress\x12\x1d\n" +
 	"\n" +
-	"ip_address\x18\x05 \x01(\tR\tipAddress\"\xf5\x05\n" +
+	"ip_address\x18\x05 \x01(\tR\tipAddress\"\xa0\x06\n" +
 	"\rUpdateRequest\x12\x16\n" +
 	"\x06bucket\x18\x01 \x01(\tR\x06bucket\x12\x10\n" +
 	"\x03key\x18\x02 \x01(\fR\x03key\x12\x1e\n" +
@@ -5473,7 +5493,8 @@ const file_dynamo_rs_kv_internal_pb_kv_proto_rawDesc = "" +
 	"\x0einitial_ttl_ms\x18\x12 \x01(\x04R\finitialTtlMs\x12\x1f\n" +
 	"\vkeep_expiry\x18\x13 \x01(\bR\n" +
 	"keepExpiry\x126\n" +
-	"\aattempt\x18\x14 \x01(\v2\x1c.dynamo.rs.kv.client.AttemptR\aattemptB\v\n" +
+	"\aattempt\x18\x14 \x01(\v2\x1c.dynamo.rs.kv.client.AttemptR\aattempt\x12)\n" +
+	"\x10removable_expiry\x18\x15 \x01(\bR\x0fremovableExpiryB\v\n" +
 	"\toperation\"5\n" +
 	"\tSetUpdate\x12\x10\n" +
 	"\x03add\x18\x01 \x03(\fR\x03add\x12\x16\n" +

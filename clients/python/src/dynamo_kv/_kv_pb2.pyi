@@ -148,7 +148,7 @@ class Version(_message.Message):
     def __init__(self, value: _Optional[bytes] = ..., written_at_ms: _Optional[int] = ..., expires_at_ms: _Optional[int] = ...) -> None: ...
 
 class PutRequest(_message.Message):
-    __slots__ = ("bucket", "key", "value", "context", "w", "pw", "dw", "op_id", "ttl_ms", "zones", "expires_at_ms", "bucket_version", "default_expires_at_ms", "attempt")
+    __slots__ = ("bucket", "key", "value", "context", "w", "pw", "dw", "op_id", "ttl_ms", "zones", "expires_at_ms", "bucket_version", "default_expires_at_ms", "attempt", "removable_expiry")
     BUCKET_FIELD_NUMBER: _ClassVar[int]
     KEY_FIELD_NUMBER: _ClassVar[int]
     VALUE_FIELD_NUMBER: _ClassVar[int]
@@ -163,6 +163,7 @@ class PutRequest(_message.Message):
     BUCKET_VERSION_FIELD_NUMBER: _ClassVar[int]
     DEFAULT_EXPIRES_AT_MS_FIELD_NUMBER: _ClassVar[int]
     ATTEMPT_FIELD_NUMBER: _ClassVar[int]
+    REMOVABLE_EXPIRY_FIELD_NUMBER: _ClassVar[int]
     bucket: str
     key: bytes
     value: bytes
@@ -177,7 +178,8 @@ class PutRequest(_message.Message):
     bucket_version: int
     default_expires_at_ms: int
     attempt: Attempt
-    def __init__(self, bucket: _Optional[str] = ..., key: _Optional[bytes] = ..., value: _Optional[bytes] = ..., context: _Optional[bytes] = ..., w: _Optional[_Union[Replicas, _Mapping]] = ..., pw: _Optional[_Union[Replicas, _Mapping]] = ..., dw: _Optional[_Union[Replicas, _Mapping]] = ..., op_id: _Optional[bytes] = ..., ttl_ms: _Optional[int] = ..., zones: _Optional[_Union[Replicas, _Mapping]] = ..., expires_at_ms: _Optional[int] = ..., bucket_version: _Optional[int] = ..., default_expires_at_ms: _Optional[int] = ..., attempt: _Optional[_Union[Attempt, _Mapping]] = ...) -> None: ...
+    removable_expiry: bool
+    def __init__(self, bucket: _Optional[str] = ..., key: _Optional[bytes] = ..., value: _Optional[bytes] = ..., context: _Optional[bytes] = ..., w: _Optional[_Union[Replicas, _Mapping]] = ..., pw: _Optional[_Union[Replicas, _Mapping]] = ..., dw: _Optional[_Union[Replicas, _Mapping]] = ..., op_id: _Optional[bytes] = ..., ttl_ms: _Optional[int] = ..., zones: _Optional[_Union[Replicas, _Mapping]] = ..., expires_at_ms: _Optional[int] = ..., bucket_version: _Optional[int] = ..., default_expires_at_ms: _Optional[int] = ..., attempt: _Optional[_Union[Attempt, _Mapping]] = ..., removable_expiry: _Optional[bool] = ...) -> None: ...
 
 class OverwriteRequest(_message.Message):
     __slots__ = ("put", "r", "pr")
@@ -470,7 +472,7 @@ class RingMember(_message.Message):
     def __init__(self, member_id: _Optional[str] = ..., zone: _Optional[str] = ..., weight: _Optional[int] = ..., client_address: _Optional[str] = ..., ip_address: _Optional[str] = ...) -> None: ...
 
 class UpdateRequest(_message.Message):
-    __slots__ = ("bucket", "key", "increment", "set", "flag", "register", "map", "context", "op_id", "w", "pw", "dw", "zones", "bucket_version", "expires_at_ms", "return_value", "ttl_ms", "initial_ttl_ms", "keep_expiry", "attempt")
+    __slots__ = ("bucket", "key", "increment", "set", "flag", "register", "map", "context", "op_id", "w", "pw", "dw", "zones", "bucket_version", "expires_at_ms", "return_value", "ttl_ms", "initial_ttl_ms", "keep_expiry", "attempt", "removable_expiry")
     BUCKET_FIELD_NUMBER: _ClassVar[int]
     KEY_FIELD_NUMBER: _ClassVar[int]
     INCREMENT_FIELD_NUMBER: _ClassVar[int]
@@ -491,6 +493,7 @@ class UpdateRequest(_message.Message):
     INITIAL_TTL_MS_FIELD_NUMBER: _ClassVar[int]
     KEEP_EXPIRY_FIELD_NUMBER: _ClassVar[int]
     ATTEMPT_FIELD_NUMBER: _ClassVar[int]
+    REMOVABLE_EXPIRY_FIELD_NUMBER: _ClassVar[int]
     bucket: str
     key: bytes
     increment: int
@@ -511,7 +514,8 @@ class UpdateRequest(_message.Message):
     initial_ttl_ms: int
     keep_expiry: bool
     attempt: Attempt
-    def __init__(self, bucket: _Optional[str] = ..., key: _Optional[bytes] = ..., increment: _Optional[int] = ..., set: _Optional[_Union[SetUpdate, _Mapping]] = ..., flag: _Optional[bool] = ..., register: _Optional[bytes] = ..., map: _Optional[_Union[MapUpdate, _Mapping]] = ..., context: _Optional[bytes] = ..., op_id: _Optional[bytes] = ..., w: _Optional[_Union[Replicas, _Mapping]] = ..., pw: _Optional[_Union[Replicas, _Mapping]] = ..., dw: _Optional[_Union[Replicas, _Mapping]] = ..., zones: _Optional[_Union[Replicas, _Mapping]] = ..., bucket_version: _Optional[int] = ..., expires_at_ms: _Optional[int] = ..., return_value: _Optional[bool] = ..., ttl_ms: _Optional[int] = ..., initial_ttl_ms: _Optional[int] = ..., keep_expiry: _Optional[bool] = ..., attempt: _Optional[_Union[Attempt, _Mapping]] = ...) -> None: ...
+    removable_expiry: bool
+    def __init__(self, bucket: _Optional[str] = ..., key: _Optional[bytes] = ..., increment: _Optional[int] = ..., set: _Optional[_Union[SetUpdate, _Mapping]] = ..., flag: _Optional[bool] = ..., register: _Optional[bytes] = ..., map: _Optional[_Union[MapUpdate, _Mapping]] = ..., context: _Optional[bytes] = ..., op_id: _Optional[bytes] = ..., w: _Optional[_Union[Replicas, _Mapping]] = ..., pw: _Optional[_Union[Replicas, _Mapping]] = ..., dw: _Optional[_Union[Replicas, _Mapping]] = ..., zones: _Optional[_Union[Replicas, _Mapping]] = ..., bucket_version: _Optional[int] = ..., expires_at_ms: _Optional[int] = ..., return_value: _Optional[bool] = ..., ttl_ms: _Optional[int] = ..., initial_ttl_ms: _Optional[int] = ..., keep_expiry: _Optional[bool] = ..., attempt: _Optional[_Union[Attempt, _Mapping]] = ..., removable_expiry: _Optional[bool] = ...) -> None: ...
 
 class SetUpdate(_message.Message):
     __slots__ = ("add", "remove")

@@ -53,6 +53,7 @@ fn sibling(node: u64, content: Content, expires_at_ms: Option<u64>) -> KeyState 
         expires_at_ms,
         op_id: None,
         content,
+        has_own_expiry: false,
     };
     KeyState::from_write(&Seen::new(), Dot { actor, counter: 1 }, sibling)
 }

@@ -57,6 +57,7 @@ fn update(value: &'static str, context: &Seen) -> Update {
         op_id: None,
         stamp: Stamp::from_ms(NOW_MS),
         expires_at_ms: None,
+        has_own_expiry: false,
     }
 }
 

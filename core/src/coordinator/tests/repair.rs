@@ -34,6 +34,7 @@ fn concurrent_write() -> KeyState {
         expires_at_ms: None,
         op_id: None,
         content: Content::Value(Bytes::from_static(b"other")),
+        has_own_expiry: false,
     };
     KeyState::from_write(&Seen::default(), Dot { actor, counter: 1 }, sibling)
 }

@@ -112,6 +112,7 @@ impl Replica {
             op_id: None,
             stamp: Stamp(1),
             expires_at_ms,
+            has_own_expiry: false,
         };
         let (record, entry) = (Some(&self.record), self.entry.as_ref());
         let write =
@@ -132,6 +133,7 @@ fn update(operation: TypedOperation) -> TypedUpdate {
         renewals: crate::crdt::Renewals::Known,
         value_bytes_max: 1 << 20,
         heads: None,
+        has_own_expiry: false,
     }
 }
 

@@ -37,6 +37,7 @@ impl AttemptReplica {
             renewals: crdt::Renewals::Known,
             value_bytes_max: 1 << 20,
             heads: None,
+            has_own_expiry: false,
         };
         let write = crdt::create_version(
             self.data_type,
@@ -56,6 +57,7 @@ impl AttemptReplica {
             expires_at_ms: Some(TOMBSTONE_EXPIRY_MS),
             op_id: None,
             content: crdt::with_deleted_op_ids(&content, &self.state).unwrap(),
+            has_own_expiry: false,
         };
         self.state = KeyState::from_write(&context, super::dot(9), tombstone);
     }

@@ -22,6 +22,7 @@ fn value(bytes: &'static str) -> Sibling {
         expires_at_ms: None,
         op_id: None,
         content,
+        has_own_expiry: false,
     }
 }
 

@@ -75,7 +75,8 @@ impl Membership {
             if !tenant_prefixes.is_empty() {
                 buckets.check_share(&policy.name, tenant_prefixes)?;
             }
-            let replacement = policy.clone().replacing(&buckets.policy(&policy.name), now_ms);
+            let current = buckets.policy(&policy.name);
+            let replacement = policy.clone().replacing(&current, now_ms, view.formats());
             let stored = view.set_bucket(replacement, condition == PolicyCondition::IfAbsent);
             if let (Ok(_), Some(limits)) = (&stored, limits) {
                 view.set_bucket_limits(&policy.name, limits);

@@ -121,7 +121,9 @@ impl Planner {
                         expires_at_ms: write.expires_at_ms(observation.record.as_ref(), self.now_ms),
                         op_id: command.op_id,
                         content: content.unwrap_or(Content::Tombstone),
-                    };
+                        has_own_expiry: false,
+                    }
+                    .with_own_expiry(command.has_own_expiry);
                     if sibling.is_tombstone()
                         && let Some(record) = &observation.record
                         && let Some(content) = crdt::with_deleted_op_ids(&sibling.content, record)

@@ -1,7 +1,7 @@
 //! Converts a validated write to the operation that the storage writer applies.
 
 use dynamo_core::{
-    bucket::has_expiry_from_before,
+    bucket::has_removable_expiry,
     crdt::{self, DataType, LeafType, TypedOperation, TypedUpdate},
     mutant,
     replica::Update,
@@ -42,7 +42,7 @@ impl Command {
             let mut live = record.live(now_ms).into_iter();
             live.any(|(_, sibling)| sibling.expires_at_ms.is_some())
         };
-        has_expiry_from_before(record, self.ttl_removed_ms, now_ms)
+        has_removable_expiry(record, self.ttl_removed_ms, now_ms)
             || (self.change.content().is_none() && !record.is_deleted(now_ms) && !has_expiry())
     }
 
@@ -58,6 +58,7 @@ impl Command {
                 op_id,
                 stamp,
                 expires_at_ms: self.expires_at_ms,
+                has_own_expiry: self.has_own_expiry,
             }
         };
         match &self.change {
@@ -106,6 +107,7 @@ impl Command {
             stamp,
             expires_at_ms: self.expires_at_ms,
             keeps_expiry: self.keeps_expiry,
+            has_own_expiry: self.has_own_expiry,
             wall_ms: self.as_of_ms(replica),
             renewals: self.base.renewals,
             heads: Some(self.head_filter(replica)),

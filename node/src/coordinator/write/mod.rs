@@ -22,7 +22,7 @@ use dynamo_core::{
     health::{Condition, Use},
     mutant,
     types::KeyHash,
-    version::{Context, Seen, WriteMarkers},
+    version::{Context, OWN_EXPIRY, Seen, WriteMarkers},
 };
 use dynamo_proto::v1;
 use tokio::time::Instant;
@@ -294,13 +294,16 @@ pub(super) fn to_command(
     let now_ms = trusted_ms
         .as_ref()
         .map_or_else(|_| clock.now_ms(), |now_ms| *now_ms);
-    replica.ttl_writes.on_write(policy, now_ms);
+    let marks_own_expiry =
+        policy.ttl_removed_ms > 0 && replica.cluster.membership.formats().can_write(OWN_EXPIRY);
+    mutant!("UpdatesRemoveOwnExpiry", let marks_own_expiry = false);
     let command = write.command(&WriteRules {
         now_ms,
         quorum: rings.quorum_of(policy)?,
         scope: rings.context_scope(),
         value_bytes_max: replica.config.limits.value_bytes_max,
         policy,
+        marks_own_expiry,
     })?;
     match trusted_ms {
         Err(failure) if write.starts_ttl(policy) || command.change.is_ordered_by_time() => Err(failure),

@@ -9,7 +9,7 @@ use dynamo_core::{
     health::Condition,
     regions::Roster,
     restore::{ChunkHeader, MemberFacts, RestoreCommand, RestorePhase, RestoreRecord, RestoreReport},
-    version::KeyState,
+    version::{KeyState, OWN_EXPIRY},
 };
 use dynamo_proto::admin::{
     AdvanceRestoreRequest, AdvanceRestoreResponse, RaiseTokensRequest, Recipient, StageRecordsRequest,
@@ -135,8 +135,15 @@ async fn sync(guard: &RestoreGuard<'_>) -> Result<(), Status> {
 /// Checks that the records can be merged on this node, and returns the sum of their hashes.
 fn validate(replica: &LocalReplica, records: &[StoredRecord]) -> Result<u64, Status> {
     let rings = replica.cluster.serving_rings()?;
+    let formats = replica.cluster.membership.formats();
     records.iter().try_fold(0_u64, |sum, record| {
-        let (key, _) = parse_record(record).map_err(invalid)?;
+        let (key, state) = parse_record(record).map_err(invalid)?;
+        if !formats.can_write(OWN_EXPIRY) && state.has_own_expiry() {
+            return Err(Status::failed_precondition(format!(
+                "the backup has records of format generation {OWN_EXPIRY}, and this cluster's upgrade is not \
+                 finished; run `dynamoctl finish-upgrade`, and then repeat the restore"
+            )));
+        }
         if !rings.is_primary(&key) {
             return Err(Status::aborted("the ring has changed"));
         }

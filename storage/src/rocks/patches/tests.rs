@@ -50,6 +50,7 @@ impl GrowingSet {
             renewals: crdt::Renewals::Known,
             value_bytes_max: 1 << 20,
             heads: None,
+            has_own_expiry: false,
         };
         let (set, base) = (DataType::Leaf(LeafType::Set), self.record.take());
         let state = base.clone().map(|base| KeyState::decode(base).unwrap());

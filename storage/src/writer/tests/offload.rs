@@ -20,6 +20,7 @@ fn add(members: Vec<Bytes>) -> WriteIntent {
             renewals: crdt::Renewals::Known,
             value_bytes_max: 1 << 20,
             heads: None,
+            has_own_expiry: false,
         },
     }
 }

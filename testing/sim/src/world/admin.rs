@@ -227,6 +227,7 @@ impl World {
                 read_quorum: r,
                 write_quorum: w,
                 read_repair: read_repair.into(),
+                ttl_removed_ms: if self.knobs.removed_ttls { u64::MAX } else { 0 },
                 ..Bucket::default()
             };
             let limits = limits.clone();

@@ -292,6 +292,7 @@ pub fn backup_record(backup: u8, key: u8) -> anyhow::Result<Record> {
         expires_at_ms: None,
         op_id: None,
         content: Content::Value(Bytes::from(vec![backup])),
+        has_own_expiry: false,
     };
     Ok(Record {
         position: Bytes::copy_from_slice(DataKey::new(BUCKET, &[key])?.as_bytes()),

@@ -9,8 +9,9 @@ use dynamo_sim::host::{
     net::LinkFault::{Cut, Slow},
 };
 
-use super::harness::{
-    ClusterOptions, World, add_link_fault, count, get, id, put, remove_link_fault, run, values,
+use super::{
+    harness::{ClusterOptions, World, add_link_fault, count, get, id, put, remove_link_fault, run, values},
+    upgrades,
 };
 
 const WITHOUT_REPAIR: ClusterOptions = ClusterOptions {
@@ -284,11 +285,15 @@ fn values_in_use_stop_expiring_when_their_bucket_loses_its_ttl() {
                 exists(&conditional_key).await,
             ]
         };
-        set_ttl(30_000).await;
-        assert_eq!(outlive_expiry("a", &[1000, 0, 0]).await, [true; 3]);
-        set_ttl(3_600_000).await;
-        set_ttl(0).await;
-        assert_eq!(outlive_expiry("b", &[0]).await, [false; 3]);
+        // Before and after the upgrade to marked expiries is finished.
+        for (first, second) in [("a", "b"), ("c", "d")] {
+            set_ttl(30_000).await;
+            assert_eq!(outlive_expiry(first, &[1000, 0, 0]).await, [true; 3], "{first}");
+            set_ttl(3_600_000).await;
+            set_ttl(0).await;
+            assert_eq!(outlive_expiry(second, &[0]).await, [false; 3], "{second}");
+            upgrades::finish(&cluster, false).await.unwrap();
+        }
     });
 }
 
@@ -296,6 +301,7 @@ fn values_in_use_stop_expiring_when_their_bucket_loses_its_ttl() {
 fn removal_of_a_ttl_includes_the_writes_of_members_that_were_cut_off() {
     for restarts in [false, true] {
         run(ClusterOptions::new(6), 1, move |cluster| async move {
+            upgrades::finish(&cluster, false).await.unwrap();
             let set_ttl = async |name: &str, ttl_ms: u64| {
                 let bucket = Some(Bucket {
                     name: name.into(),
@@ -324,7 +330,9 @@ fn removal_of_a_ttl_includes_the_writes_of_members_that_were_cut_off() {
                 set_ttl(name, 0).await;
             }
             host::sleep(10_000).await;
-            assert!(send(0, "POST /v1/idle/bob?add=tea&ttl=90s").await);
+            for name in ["carts", "idle"] {
+                assert!(send(0, &format!("POST /v1/{name}/bob?add=tea&ttl=90s")).await);
+            }
             for key in ["alice", "old", "new"] {
                 assert!(send(5, &format!("POST /v1/carts/{key}?add=milk")).await);
             }
@@ -344,15 +352,22 @@ fn removal_of_a_ttl_includes_the_writes_of_members_that_were_cut_off() {
             host::sleep(20_000).await;
 
             assert!(send(0, "POST /v1/carts/alice?add=tea").await);
-            assert!(send(0, "POST /v1/idle/bob?add=milk").await);
+            for name in ["carts", "idle"] {
+                assert!(send(0, &format!("POST /v1/{name}/bob?add=milk")).await);
+            }
             host::sleep(90_000).await;
             for key in ["alice", "old", "new"] {
                 let cart = cluster.http(0, 7700, &format!("GET /v1/carts/{key}")).await;
                 assert!(cart.contains(r#"["milk","tea"]"#), "{key}: {cart}");
                 assert!(!cart.to_lowercase().contains("expires"), "{key}: {cart}");
             }
-            // A restarted member does not know which buckets it has written to.
-            assert_eq!(send(0, "GET /v1/idle/bob").await, restarts);
+            for name in ["carts", "idle"] {
+                let cart = cluster.http(0, 7700, &format!("GET /v1/{name}/bob")).await;
+                assert!(
+                    cart.starts_with("HTTP/1.1 404"),
+                    "the value in {name} has lost its own TTL: {cart}"
+                );
+            }
         });
     }
 }

@@ -1,9 +1,15 @@
 //! Upgrades between releases, which the current code emulates with other format generations.
 
 use bytes::Bytes;
-use dynamo_core::formats::{FORMATS_MIN, FormatRange};
+use dynamo_core::{
+    formats::{FORMATS_MIN, FormatRange},
+    version::KeyState,
+};
 use dynamo_node::{OutdatedMembers, ReleaseTooOld};
-use dynamo_proto::admin::{FinishUpgradeRequest, FinishUpgradeResponse};
+use dynamo_proto::{
+    admin::{Bucket, FinishUpgradeRequest, FinishUpgradeResponse, SetBucketRequest},
+    v1::{PutRequest, ReplicaGetRequest},
+};
 use dynamo_sim::host::{self, net};
 use dynamo_storage::Store;
 use tonic::{Code, Status};
@@ -47,7 +53,7 @@ async fn generation(cluster: &Cluster, index: usize) -> u32 {
     cluster.status(index).await.unwrap().formats_written - FORMATS_MIN
 }
 
-async fn finish(cluster: &Cluster, dry_run: bool) -> Result<FinishUpgradeResponse, Status> {
+pub(super) async fn finish(cluster: &Cluster, dry_run: bool) -> Result<FinishUpgradeResponse, Status> {
     let response = cluster
         .admin(0)
         .finish_upgrade(FinishUpgradeRequest { dry_run })
@@ -61,6 +67,45 @@ fn assert_older_release(status: &Status, member: &str) {
         (Code::FailedPrecondition, "OLDER_RELEASE".into())
     );
     assert!(status.message().contains(member), "{status}");
+}
+
+#[test]
+fn own_expiries_are_marked_only_after_the_upgrade_is_finished() {
+    check(&[SECOND; 3], async |cluster| {
+        cluster.bootstrap().await;
+        for ttl_ms in [60_000, 0] {
+            let bucket = Some(Bucket {
+                name: "default".into(),
+                ttl_ms,
+                ..Bucket::default()
+            });
+            cluster
+                .admin(0)
+                .set_bucket(SetBucketRequest { bucket, limits: None })
+                .await
+                .unwrap();
+        }
+        let is_marked = async |key: &str| {
+            let write = PutRequest {
+                ttl_ms: 60_000,
+                ..put(key, "value", 3)
+            };
+            let read = ReplicaGetRequest {
+                bucket: write.bucket.clone(),
+                key: write.key.clone(),
+                ring_epoch: cluster.status(1).await.unwrap().ring_epoch,
+                ..ReplicaGetRequest::default()
+            };
+            cluster.kv(0).put(write).await.unwrap();
+            let response = cluster.kv(1).replica_get(read).await.unwrap().into_inner();
+            KeyState::decode(response.state.unwrap())
+                .unwrap()
+                .has_own_expiry()
+        };
+        assert!(!is_marked("before").await);
+        finish(cluster, false).await.unwrap();
+        assert!(is_marked("after").await);
+    });
 }
 
 #[test]

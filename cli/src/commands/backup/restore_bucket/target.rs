@@ -4,7 +4,10 @@
 //! the restore. Any other bucket keeps its own policy and limits.
 
 use dynamo_backup::{Backup, Bucket};
-use dynamo_core::{bucket::Conflict, mutant};
+use dynamo_core::{
+    bucket::{Conflict, TTL_REMOVED_MS_MAX},
+    mutant,
+};
 use dynamo_proto::admin::{Bucket as Policy, BucketLimits, SetBucketRequest, bucket};
 
 use crate::{
@@ -25,7 +28,8 @@ pub(super) struct Target {
     pub(super) backup_conflict: Conflict,
     pub(super) conflict: Conflict,
     pub(super) may_have_ttl: bool,
-    /// The latest time at which the target or the backed-up bucket lost its TTL. 0 if the target has a TTL.
+    /// The `ttl_removed_ms` that selects the backup's values whose expiry updates must remove. 0 if the target has a
+    /// TTL.
     pub(super) ttl_removed_ms: u64,
     /// The limits in the backup, under the target's name.
     limits: Option<BucketLimits>,
@@ -52,8 +56,9 @@ impl Target {
             backup_conflict: conflict_rule(&backup_policy),
             conflict: conflict_rule(policy),
             may_have_ttl: policy.ttl_ms > 0,
-            ttl_removed_ms: match policy.ttl_ms {
-                0 => policy.ttl_removed_ms.max(backup_policy.ttl_removed_ms),
+            ttl_removed_ms: match (policy.ttl_ms, backup_policy.ttl_ms) {
+                (0, 0) => backup_policy.ttl_removed_ms,
+                (0, _) => policy.ttl_removed_ms,
                 _ => 0,
             },
             limits: request.limits,
@@ -153,7 +158,6 @@ async fn create_policy(
     has_limits: bool,
     output: Output,
 ) -> Result<(), Failure> {
-    policy.ttl_removed_ms = 0;
     let limits = has_limits.then(|| BucketLimits {
         storage_bytes: PROVISIONAL_QUOTA_BYTES,
         ..BucketLimits::default()
@@ -176,17 +180,21 @@ async fn create_policy(
     Ok(())
 }
 
-/// Records the removal of the bucket's TTL again. Restored values count as written now, so updates would otherwise
-/// keep the expiry that the removed TTL gave them.
-pub(super) async fn repeat_ttl_removal(global: &Global, bucket: &str) -> Result<(), Failure> {
+/// Makes updates remove the expiries that the restored values have from a removed TTL. Returns false if the bucket's
+/// policy already has that effect, and true if this changed the policy.
+pub(super) async fn record_ttl_removal(global: &Global, bucket: &str) -> Result<bool, Failure> {
     let admin = Admin::connect_any(global).await?;
     let mut listed = buckets::list(&admin).await?.buckets.into_iter();
+    let current = listed.find(|policy| policy.name == bucket).unwrap_or_default();
+    if current.ttl_removed_ms == TTL_REMOVED_MS_MAX {
+        return Ok(false);
+    }
     let policy = Policy {
         name: bucket.to_owned(),
-        ttl_removed_ms: u64::MAX,
-        ..listed.find(|policy| policy.name == bucket).unwrap_or_default()
+        ttl_removed_ms: TTL_REMOVED_MS_MAX,
+        ..current
     };
-    set_bucket(&admin, &policy, None).await.map(drop)
+    set_bucket(&admin, &policy, None).await.map(|_| true)
 }
 
 /// Sets a policy, and returns the limits in effect.

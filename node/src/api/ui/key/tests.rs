@@ -24,6 +24,7 @@ fn state_after_write(counter: u64, value: &'static str, seen: &KeyState) -> KeyS
         expires_at_ms: None,
         op_id: None,
         content: Content::Value(Bytes::from_static(value.as_bytes())),
+        has_own_expiry: false,
     };
     KeyState::from_write(seen.seen(), dot(counter), sibling)
 }
