@@ -4,7 +4,7 @@
 //!
 //! Shutdown: the node reports not ready and keeps serving until load balancers have noticed. It then stops
 //! accepting connections and lets in-flight requests finish within the grace period. The writer drains its
-//! queue and syncs. Only then is the clean-shutdown marker written.
+//! queue and syncs. Only then is the clean-shutdown marker written. In a pod, the process exits a little later.
 
 mod address;
 mod client_port;
@@ -82,6 +82,9 @@ use crate::{
     watch::Watches,
 };
 
+/// The time for which a stopped node keeps its pod's IP address. Its closed ports refuse connections, so peers and
+/// clients mark it as down at once. After the exit, their connection attempts would time out instead.
+const POD_EXIT_DELAY: Duration = Duration::from_secs(2);
 /// Maximum number of concurrent HTTP/2 streams per connection.
 const STREAMS_MAX: u32 = 1024;
 /// HTTP/2 flow-control window of one stream: the maximum unread bytes of a request.
@@ -136,7 +139,11 @@ pub struct RunningNode {
 /// # Errors
 /// As [`start`] and [`RunningNode::run_until`].
 pub async fn run(config: Config, stop: impl Future<Output = ()>) -> anyhow::Result<ExitReason> {
-    start(config).await?.run_until(stop).await
+    let reason = start(config).await?.run_until(stop).await?;
+    if matches!(reason, ExitReason::Stopped) && crate::config::is_in_pod() {
+        tokio::time::sleep(POD_EXIT_DELAY).await;
+    }
+    Ok(reason)
 }
 
 /// Starts a node on the local machine and returns once it is listening.

@@ -118,6 +118,14 @@ async fn node_with_a_stalled_log_reader_serves_and_stops_cleanly() {
 }
 
 #[tokio::test]
+async fn node_in_a_pod_keeps_its_address_for_two_seconds_after_it_stops() {
+    let mut node = NodeProcess::start(|command| command.env("KUBERNETES_SERVICE_HOST", "127.0.0.1")).await;
+    let signalled_at = Instant::now();
+    node.assert_stops_cleanly().await;
+    assert!(signalled_at.elapsed() >= Duration::from_secs(2));
+}
+
+#[tokio::test]
 async fn node_survives_sighup_and_keeps_its_data_private() {
     let mut node = NodeProcess::start(|command| command.env("DYNAMO_LOG_LEVEL", "")).await;
     node.signal(Signal::HUP);
