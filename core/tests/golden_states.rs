@@ -94,9 +94,15 @@ fn states() -> Vec<(&'static str, KeyState)> {
         op_id: Some([0xab; 16]),
         ..value("with everything")
     };
+    let lease = Sibling {
+        expires_at_ms: Some(1_700_000_060_000),
+        has_own_expiry: true,
+        ..value("lease")
+    };
     let long: Vec<u8> = (0..1_000u32).map(|index| (index * 7) as u8).collect();
     vec![
         ("empty", KeyState::new()),
+        ("own-expiry", write(&[], dot(1, 0, 1), lease)),
         ("value", write(&[], dot(x, 0, 1), value("potato"))),
         ("empty-value", write(&[dot(x, 0, 1)], dot(x, 0, 2), value(""))),
         (
@@ -179,18 +185,18 @@ fn key_states_match_golden_files() {
 }
 
 #[test]
-fn record_with_its_own_expiry_matches_its_golden_file() {
-    let expiring = Sibling {
-        expires_at_ms: Some(1_700_000_060_000),
-        ..value("lease")
+fn only_a_value_that_expires_needs_the_format_with_own_expiries() {
+    let is_marked = |expires_at_ms| {
+        let sibling = Sibling {
+            expires_at_ms,
+            ..value("lease")
+        };
+        KeyState::from_write(&Seen::new(), dot(1, 0, 1), sibling.with_own_expiry(true)).has_own_expiry()
     };
-    let record =
-        |sibling: Sibling| KeyState::from_write(&Seen::new(), dot(1, 0, 1), sibling.with_own_expiry(true));
-    let state = record(expiring);
-    let decoded = KeyState::decode(check_golden("state-v1-own-expiry", &state.encode())).unwrap();
-    assert!(decoded.has_own_expiry());
-    assert_eq!(decoded, state);
-    assert!(!record(value("permanent")).has_own_expiry());
+    assert_eq!(
+        [Some(1), Some(0), Some(u64::MAX), None].map(is_marked),
+        [true, false, false, false]
+    );
 }
 
 #[test]

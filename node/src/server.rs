@@ -11,6 +11,7 @@ mod client_port;
 mod formats;
 mod locations;
 mod plaintext;
+mod pod;
 mod storage;
 
 use std::{future::Future, net::SocketAddr, path::Path, sync::Arc, time::Duration};
@@ -82,9 +83,6 @@ use crate::{
     watch::Watches,
 };
 
-/// The time for which a stopped node keeps its pod's IP address. Its closed ports refuse connections, so peers and
-/// clients mark it as down at once. After the exit, their connection attempts would time out instead.
-const POD_EXIT_DELAY: Duration = Duration::from_secs(2);
 /// Maximum number of concurrent HTTP/2 streams per connection.
 const STREAMS_MAX: u32 = 1024;
 /// HTTP/2 flow-control window of one stream: the maximum unread bytes of a request.
@@ -140,8 +138,8 @@ pub struct RunningNode {
 /// As [`start`] and [`RunningNode::run_until`].
 pub async fn run(config: Config, stop: impl Future<Output = ()>) -> anyhow::Result<ExitReason> {
     let reason = start(config).await?.run_until(stop).await?;
-    if matches!(reason, ExitReason::Stopped) && crate::config::is_in_pod() {
-        tokio::time::sleep(POD_EXIT_DELAY).await;
+    if matches!(reason, ExitReason::Stopped) {
+        pod::delay_exit().await;
     }
     Ok(reason)
 }

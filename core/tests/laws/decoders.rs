@@ -376,7 +376,7 @@ fn non_canonical_or_invalid_state_encodings_are_rejected() {
     assert_eq!(with(6, &[0, 4]), invalid("sibling that was not seen"));
     assert_eq!(with(3, &[2, 0, 0]), invalid("sibling that was not seen"));
     assert_eq!(with(6, &[1, 3]), invalid("actor of a sibling"));
-    assert_eq!(with(5, &[9]), invalid("flags of a sibling"));
+    assert_eq!(with(5, &[17]), invalid("flags of a sibling"));
     assert_eq!(with(8, &[1, 0]), Err(DecodeError::Trailing));
     assert_eq!(
         with(8, &[0]),

@@ -51,9 +51,14 @@ pub(super) async fn check(ring: &LocalRing, fixture: &Fixture, source: Source) {
     if fixture.has_generation_5_data {
         check_compacted_values(ring, &reader).await;
     }
+    // Old stores are raised only to the previous release's generation. A backup is restored into a new cluster.
+    let generation = match source {
+        Source::Stores => 5,
+        Source::Backup => 6,
+    };
     for node in ring.nodes() {
         let status = ring.status(node.member()).await.unwrap();
-        assert_eq!(status.formats_written, 5, "{}", node.member());
+        assert_eq!(status.formats_written, generation, "{}", node.member());
     }
     check_linearizable_write(&kv).await;
 }
