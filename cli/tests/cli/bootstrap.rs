@@ -173,17 +173,32 @@ async fn bootstrap_and_join_without_tls_are_rejected_if_a_member_requires_tls() 
 }
 
 #[tokio::test]
-async fn new_cluster_has_a_finished_upgrade_with_every_bootstrap_flag() {
-    for flag in ["", "--upgrade-finished", "--upgrade-unfinished"] {
+async fn new_cluster_has_a_finished_upgrade_unless_a_flag_says_otherwise() {
+    for (flag, is_finished) in [
+        ("", true),
+        ("--upgrade-finished", true),
+        ("--upgrade-unfinished", false),
+    ] {
         let node = ManualNode::start().await;
         let created = node.run(&format!("{BOOTSTRAP} --factor 1 -o json {flag}")).await;
-        assert_eq!(created.success().json()["upgrade_unfinished"], false, "{flag}");
+        assert_eq!(
+            created.success().json()["upgrade_unfinished"],
+            !is_finished,
+            "{flag}"
+        );
         let status = node.retry("status").await;
-        assert!(!status.contains("upgrade"), "{status}");
+        assert_eq!(status.contains("upgrade"), !is_finished, "{status}");
         let dry_run = node.run("finish-upgrade").await.success();
-        assert!(dry_run.text().contains("was finished before"), "{dry_run}");
+        assert_eq!(
+            dry_run.text().contains("was finished before"),
+            is_finished,
+            "{dry_run}"
+        );
         let json = node.run("finish-upgrade --yes -o json").await.success().json();
-        assert!(json["finished"] == true && json["was_finished"] == true, "{json}");
+        assert!(
+            json["finished"] == true && json["was_finished"] == is_finished,
+            "{json}"
+        );
     }
 }
 

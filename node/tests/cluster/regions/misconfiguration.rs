@@ -13,7 +13,7 @@ use super::{
     },
 };
 use crate::{
-    harness::{ClusterSpec, channel, put, reason_of, until},
+    harness::{ClusterSpec, channel, put, reason_of, until, until_ok},
     upgrade::{Release, finish},
 };
 
@@ -209,6 +209,8 @@ async fn region_of_an_older_release_is_linked_after_a_full_stop() {
     us.spec.start = eu.spec.start;
     us.restart_node(0).await;
     eu.route_to(&us).await;
+    // The full stop raises the region only to the previous release's generation.
+    until_ok("the upgrade is finished", async || finish(&us, 0, false).await).await;
     wait_linked(&eu, &us).await;
     assert_eq!(us.keys().await.len(), 10);
 }
