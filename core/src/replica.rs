@@ -199,7 +199,7 @@ pub fn create_version(
         content,
         has_own_expiry: false,
     }
-    .with_own_expiry(has_own_expiry);
+    .with_own_expiry(has_own_expiry, stored);
     if let Some(stored) = stored {
         caps.check(stored, &sibling, &context)?;
         retry::cover_other_attempts(stored, &mut context);

@@ -191,7 +191,7 @@ fn only_a_value_that_expires_needs_the_format_with_own_expiries() {
             expires_at_ms,
             ..value("lease")
         };
-        KeyState::from_write(&Seen::new(), dot(1, 0, 1), sibling.with_own_expiry(true)).has_own_expiry()
+        KeyState::from_write(&Seen::new(), dot(1, 0, 1), sibling.with_own_expiry(true, None)).has_own_expiry()
     };
     assert_eq!(
         [Some(1), Some(0), Some(u64::MAX), None].map(is_marked),

@@ -65,6 +65,24 @@ async fn counter_keeps_its_initial_ttl() {
 }
 
 #[tokio::test]
+async fn keeping_the_expiry_of_a_removed_ttl_does_not_make_it_the_values_own() {
+    let ring = ring(1, 1, 1, 8).await;
+    for line in [
+        "bucket set views --conflict counter --ttl 1h",
+        "-b views update counter home",
+        "bucket set views --ttl never",
+    ] {
+        ctl(&ring, &line.split(' ').collect::<Vec<_>>()).await.success();
+    }
+    for (flags, expires) in [(&["--initial-ttl", "9h"][..], true), (&[], false)] {
+        let update = [&["-b", "views", "update", "counter", "home"], flags].concat();
+        ctl(&ring, &update).await.success();
+        let record = ctl(&ring, &["-b", "views", "export"]).await.success().json();
+        assert_eq!(record["expires_at_ms"].is_u64(), expires, "{flags:?}");
+    }
+}
+
+#[tokio::test]
 async fn restores_do_not_undo_the_removal_of_a_ttl() {
     let (old, new) = tokio::join!(ring(1, 1, 1, 8), ring(1, 1, 1, 8));
     let destination = tempfile::tempdir().unwrap();

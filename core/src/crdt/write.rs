@@ -315,7 +315,7 @@ pub(super) fn apply_update(
         content: Content::Value(content),
         has_own_expiry: false,
     }
-    .with_own_expiry(update.has_own_expiry);
+    .with_own_expiry(update.has_own_expiry, Some(record));
     let delta = KeyState::from_write(&superseded, dot, sibling);
     let state = merge(Some(record.clone()), &delta).state;
     Ok(NewVersion {

@@ -3,6 +3,7 @@
 use bytes::Bytes;
 
 use super::hlc::Stamp;
+use super::state::KeyState;
 use crate::types::OpId;
 
 /// The expiry that turns a sibling with bytes into a tombstone. The bytes record which writes were deleted;
@@ -79,10 +80,14 @@ impl Sibling {
     }
 
     /// Sets [`Self::has_own_expiry`] if `is_own` is true and the sibling is a value that expires. Other siblings
-    /// stay readable by earlier releases.
+    /// stay readable by earlier releases. An expiry that is kept from an unmarked sibling of `stored` stays unmarked.
     #[must_use]
-    pub fn with_own_expiry(mut self, is_own: bool) -> Self {
-        self.has_own_expiry = is_own && !self.is_tombstone() && self.finite_expiry_ms().is_some();
+    pub fn with_own_expiry(mut self, is_own: bool, stored: Option<&KeyState>) -> Self {
+        let is_kept = |old: &Self| old.expires_at_ms == self.expires_at_ms && !old.has_own_expiry;
+        self.has_own_expiry = is_own
+            && !self.is_tombstone()
+            && self.finite_expiry_ms().is_some()
+            && !stored.is_some_and(|stored| stored.siblings().values().any(is_kept));
         self
     }
 

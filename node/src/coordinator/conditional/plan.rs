@@ -123,7 +123,7 @@ impl Planner {
                         content: content.unwrap_or(Content::Tombstone),
                         has_own_expiry: false,
                     }
-                    .with_own_expiry(command.has_own_expiry);
+                    .with_own_expiry(command.has_own_expiry, observation.record.as_ref());
                     if sibling.is_tombstone()
                         && let Some(record) = &observation.record
                         && let Some(content) = crdt::with_deleted_op_ids(&sibling.content, record)
