@@ -25,7 +25,7 @@ pub(crate) async fn finish(global: &Global, options: &FinishUpgrade, output: Out
         }
         Ok(reply)
     };
-    // A dry run first, because a node before the previous release would irreversibly finish the upgrade to its own release.
+    // A dry run first, because a node that is too old would irreversibly finish the upgrade to its own release.
     let mut reply = call(true).await?;
     if options.yes {
         reply = call(false).await?;
