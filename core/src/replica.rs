@@ -61,6 +61,8 @@ pub struct Update {
     pub expires_at_ms: Option<u64>,
     /// See [`Sibling::with_own_expiry`].
     pub has_own_expiry: bool,
+    /// True if the request gave a time instead of a TTL, which the client may have copied from an earlier read.
+    pub has_absolute_expiry: bool,
 }
 
 /// A write to which the coordinator has assigned its unique id (dot), ready to be stored and replicated.
@@ -184,13 +186,14 @@ pub fn create_version(
     if let Some(first) = stored.and_then(|stored| find_original_write(stored, &update)) {
         return Ok(first);
     }
+    let has_own_expiry = update.has_own_expiry && !update.may_copy_replaced_expiry(stored);
     let Update {
         content,
         mut context,
         op_id,
         stamp,
         expires_at_ms,
-        has_own_expiry,
+        ..
     } = update;
     let mut sibling = Sibling {
         stamp,
@@ -259,6 +262,7 @@ pub fn create_lww_version(
         if let Some(original) = find_original_write(stored, &update) {
             return Ok(original);
         }
+        update.has_own_expiry &= !update.may_copy_replaced_expiry(Some(stored));
         let stamp = advance_past_siblings(stored, update.stamp);
         mutant!("SlowClockHidesItsWrite", let stamp = update.stamp);
         update.stamp = stamp;
@@ -344,6 +348,17 @@ pub fn merge(stored: Option<KeyState>, incoming: &KeyState) -> MergedRecord {
 }
 
 impl Update {
+    /// Returns true if the expiry may be copied from an unmarked sibling that a concurrent write has replaced, so
+    /// that [`Sibling::with_own_expiry`] cannot find it.
+    fn may_copy_replaced_expiry(&self, stored: Option<&KeyState>) -> bool {
+        let mut siblings = stored.into_iter().flat_map(KeyState::siblings);
+        self.has_absolute_expiry
+            && !self.context.is_empty()
+            && siblings.any(|(dot, sibling)| {
+                !self.context.contains(dot) && !sibling.is_tombstone() && !sibling.has_own_expiry
+            })
+    }
+
     /// Returns true if the update writes a tombstone.
     pub fn is_delete(&self) -> bool {
         self.content.is_tombstone(self.expires_at_ms)

@@ -44,6 +44,7 @@ impl Node {
             stamp: Stamp(0),
             expires_at_ms: None,
             has_own_expiry: false,
+            has_absolute_expiry: false,
         };
         let (record, entry) = (self.record.as_ref(), self.entry.as_ref());
         let outcome = replica::create_version(

@@ -237,6 +237,7 @@ impl World {
             stamp: Stamp(0),
             expires_at_ms: None,
             has_own_expiry: false,
+            has_absolute_expiry: false,
         };
         let replica = &mut self.replicas[client.node];
         let mut epochs = EpochAllocator::new(replica.incarnation, replica.next_epoch);

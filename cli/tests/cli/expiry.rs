@@ -127,6 +127,21 @@ async fn restores_do_not_undo_the_removal_of_a_ttl() {
     run(&old, &format!("backup restore {path}/2 --only views --into copy")).await;
     assert_update_removes_only_the_buckets_ttl(&old, "copy").await;
 
+    // The application has created the bucket, without a TTL.
+    for backup in [1, 2] {
+        let bucket = format!("ensured-{backup}");
+        run(&old, &format!("bucket ensure {bucket} --conflict counter")).await;
+        run(
+            &old,
+            &format!("backup restore {path}/{backup} --only views --into {bucket}"),
+        )
+        .await;
+        if backup == 1 {
+            run(&old, &format!("-b {bucket} update counter after --ttl 1h")).await;
+        }
+        assert_update_removes_only_the_buckets_ttl(&old, &bucket).await;
+    }
+
     // The removal is recorded only in the cluster.
     run(&old, "-b views delete before").await;
     run(&old, &format!("backup restore {path}/1 --only views")).await;

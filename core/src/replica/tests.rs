@@ -7,6 +7,7 @@ use super::*;
 use crate::version::{Hlc, STAMP_AHEAD_MS_MAX};
 
 mod dead;
+mod own_expiry;
 
 const CAPS: SiblingCaps = SiblingCaps {
     siblings: 100,
@@ -67,6 +68,7 @@ fn put(value: &'static str) -> Update {
         stamp: Stamp(0),
         expires_at_ms: None,
         has_own_expiry: false,
+        has_absolute_expiry: false,
     }
 }
 
@@ -429,6 +431,7 @@ impl Primary {
             stamp: self.hlc.tick(wall_ms),
             expires_at_ms: None,
             has_own_expiry: false,
+            has_absolute_expiry: false,
         };
         let (state, entry) = (self.node.state.as_ref(), self.node.entry.as_ref());
         let write = create_lww_version(state, entry, &mut self.node.epochs, update, wall_ms);

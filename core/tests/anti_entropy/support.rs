@@ -82,6 +82,7 @@ impl Replica {
             stamp: Stamp(0),
             expires_at_ms,
             has_own_expiry: false,
+            has_absolute_expiry: false,
         };
         let entry = self.entries.get(key);
         let outcome = replica::create_version(

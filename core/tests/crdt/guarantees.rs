@@ -322,6 +322,7 @@ fn deleted_counter_restarts_from_zero_despite_stale_replica() {
         stamp: Stamp(2),
         expires_at_ms: None,
         has_own_expiry: false,
+        has_absolute_expiry: false,
     };
     let outcome = replica::create_version(
         nodes[1].record.as_ref(),

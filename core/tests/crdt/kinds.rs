@@ -34,6 +34,7 @@ fn put(node: &mut Replica, content: Content, context: &Seen) {
         stamp: Stamp(1),
         expires_at_ms: None,
         has_own_expiry: false,
+        has_absolute_expiry: false,
     };
     let (record, entry) = (node.record.as_ref(), node.entry.as_ref());
     let outcome =

@@ -84,6 +84,7 @@ impl Replica {
             stamp: Stamp(1),
             expires_at_ms: Some(TOMBSTONE_EXPIRY_MS),
             has_own_expiry: false,
+            has_absolute_expiry: false,
         }
     }
 

@@ -543,6 +543,7 @@ fn new_actor_protects_a_recreated_record_from_stale_states() {
             stamp: Stamp::default(),
             expires_at_ms: None,
             has_own_expiry: false,
+            has_absolute_expiry: false,
         };
         create_version(record, entry, &mut epochs, update, SiblingCaps::NONE).unwrap()
     };

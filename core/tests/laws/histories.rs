@@ -182,6 +182,7 @@ impl History {
             stamp: Stamp(u64::from(self.operations)),
             expires_at_ms: None,
             has_own_expiry: false,
+            has_absolute_expiry: false,
         }
     }
 

@@ -28,6 +28,7 @@ fn put(stored: &KeyState, context: Seen, content: Content) -> replica::NewVersio
         stamp: Stamp(1),
         expires_at_ms: None,
         has_own_expiry: false,
+        has_absolute_expiry: false,
     };
     replica::create_version(
         Some(stored),

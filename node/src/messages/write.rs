@@ -42,6 +42,8 @@ pub(crate) struct Command {
     pub(crate) ttl_removed_ms: u64,
     /// If true, the written value [has its own expiry](dynamo_core::version::Sibling::has_own_expiry), if any.
     pub(crate) has_own_expiry: bool,
+    /// True for a put whose expiry does not come from a TTL in the request.
+    pub(crate) has_absolute_expiry: bool,
     pub(crate) quorum: Quorum,
     /// The version of the bucket policy that the request was validated against.
     pub(crate) bucket_version: u64,
@@ -385,6 +387,7 @@ fn put_command(
         keeps_expiry: false,
         ttl_removed_ms: if is_implicit { policy.ttl_removed_ms } else { 0 },
         has_own_expiry: rules.marks_own_expiry && !put.removable_expiry,
+        has_absolute_expiry: put.expires_at_ms > 0 || put.ttl_ms == 0,
         quorum: convert::quorum(&rules.quorum, &overrides)?,
         bucket_version: policy.version,
         returns_value: false,
@@ -427,6 +430,7 @@ fn delete_command(
         keeps_expiry: false,
         ttl_removed_ms: 0,
         has_own_expiry: false,
+        has_absolute_expiry: false,
         quorum: convert::quorum(&rules.quorum, &overrides)?,
         bucket_version: policy.version,
         returns_value: false,
@@ -490,6 +494,7 @@ fn update_command(
         keeps_expiry,
         ttl_removed_ms: if is_implicit { policy.ttl_removed_ms } else { 0 },
         has_own_expiry: rules.marks_own_expiry && !update.removable_expiry,
+        has_absolute_expiry: false,
         quorum: convert::quorum(&rules.quorum, &overrides)?,
         bucket_version: policy.version,
         returns_value: update.return_value,

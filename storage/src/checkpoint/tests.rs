@@ -36,6 +36,7 @@ fn tombstone(id: u64) -> KeyState {
         stamp: Stamp(1),
         expires_at_ms: None,
         has_own_expiry: false,
+        has_absolute_expiry: false,
     };
     replica::create_version(None, None, &mut epochs(id), update, SiblingCaps::NONE)
         .unwrap()

@@ -63,6 +63,7 @@ fn update(value: &str) -> Update {
         stamp: Stamp(1),
         expires_at_ms: None,
         has_own_expiry: false,
+        has_absolute_expiry: false,
     }
 }
 

@@ -500,6 +500,7 @@ fn first_dot(epochs: &mut EpochAllocator) -> Dot {
         stamp: Stamp(1),
         expires_at_ms: None,
         has_own_expiry: false,
+        has_absolute_expiry: false,
     };
     replica::create_version(None, None, epochs, update, replica::SiblingCaps::NONE)
         .unwrap()

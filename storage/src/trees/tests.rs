@@ -56,6 +56,7 @@ fn delta(id: u64) -> KeyState {
         stamp: Stamp(1),
         expires_at_ms: None,
         has_own_expiry: false,
+        has_absolute_expiry: false,
     };
     let write = replica::create_version(None, None, &mut epochs(id), update, SiblingCaps::NONE);
     write.unwrap().delta

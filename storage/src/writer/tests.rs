@@ -86,6 +86,7 @@ fn update(value: &'static str) -> Update {
         stamp: Stamp(1),
         expires_at_ms: None,
         has_own_expiry: false,
+        has_absolute_expiry: false,
     }
 }
 

@@ -102,6 +102,7 @@ pub(crate) fn update(number: u64, length: usize, context: Seen) -> Update {
         stamp: Stamp(1),
         expires_at_ms: None,
         has_own_expiry: false,
+        has_absolute_expiry: false,
     }
 }
 

@@ -58,6 +58,7 @@ fn update(value: &'static str, context: &Seen) -> Update {
         stamp: Stamp::from_ms(NOW_MS),
         expires_at_ms: None,
         has_own_expiry: false,
+        has_absolute_expiry: false,
     }
 }
 

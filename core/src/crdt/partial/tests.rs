@@ -113,6 +113,7 @@ impl Replica {
             stamp: Stamp(1),
             expires_at_ms,
             has_own_expiry: false,
+            has_absolute_expiry: false,
         };
         let (record, entry) = (Some(&self.record), self.entry.as_ref());
         let write =

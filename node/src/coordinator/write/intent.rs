@@ -59,6 +59,7 @@ impl Command {
                 stamp,
                 expires_at_ms: self.expires_at_ms,
                 has_own_expiry: self.has_own_expiry,
+                has_absolute_expiry: self.has_absolute_expiry,
             }
         };
         match &self.change {

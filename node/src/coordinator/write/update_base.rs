@@ -43,7 +43,7 @@ pub(super) async fn resolve(
     let now_ms = now.expired_until_ms;
     command.base.as_of_ms = Some(now_ms);
     let may_lose_expiry = command.keeps_expiry
-        && (command.expires_at_ms.is_none() || command.ttl_removed_ms > 0)
+        && (command.expires_at_ms.is_none() || command.ttl_removed_ms > 0 || command.has_own_expiry)
         && replica.may_have_missed_writes(rings, &command.key);
     mutant!("RestartLosesExpiry", let may_lose_expiry = false);
     // If the local record is unreadable, the write reports the error.

@@ -79,7 +79,7 @@ impl Target {
             Err(failure) => return Err(failure),
         };
         let existing = listing.buckets.into_iter().find(|policy| policy.name == into);
-        let policy = existing.clone().unwrap_or_default();
+        let mut policy = existing.clone().unwrap_or_default();
         let flags = buckets::diff_as_flags(&policy, &backup_policy);
         let lacks_policy = existing.is_none() && (flags.is_some() || has_limits);
         let is_new = lacks_policy && is_unused(&admin, into, output).await?;
@@ -91,11 +91,9 @@ impl Target {
             ));
             return Ok(target(&backup_policy));
         }
-        let target = target(&policy);
-        let Some(flags) = flags else {
-            return Ok(target);
-        };
-        if target.backup_conflict.data_type() != target.conflict.data_type() {
+        if let Some(flags) = &flags
+            && conflict_rule(&backup_policy).data_type() != conflict_rule(&policy).data_type()
+        {
             let attempted = format!("cannot restore bucket {bucket:?} into bucket {into:?}");
             let cause = format!(
                 "the data types differ: {into:?} is in use with `--conflict {}`, and {bucket:?} had \
@@ -108,11 +106,20 @@ impl Target {
                  bucket set {into}{flags}"
             )));
         }
-        output.note(&format!(
-            "bucket {into:?} keeps its policy, which differs from the backup's; to restore the policy: \
-             dynamoctl bucket set {into}{flags}"
-        ));
-        Ok(target)
+        if let Some(flags) = flags {
+            output.note(&format!(
+                "bucket {into:?} keeps its policy, which differs from the backup's; to restore the policy: \
+                 dynamoctl bucket set {into}{flags}"
+            ));
+        }
+        // For the restored values, a bucket without their TTL has had it removed. Recording that in a bucket with
+        // keys would also affect those keys' expiries.
+        let has_had_ttl = |policy: &Policy| policy.ttl_ms > 0 || policy.ttl_removed_ms > 0;
+        if has_had_ttl(&backup_policy) && !has_had_ttl(&policy) && is_unused(&admin, into, output).await? {
+            record_ttl_removal(global, into).await?;
+            policy.ttl_removed_ms = TTL_REMOVED_MS_MAX;
+        }
+        Ok(target(&policy))
     }
 
     /// Replaces the provisional quota with the backup's limits. Reports any other limits that differ.
