@@ -5,7 +5,7 @@ use dynamo_core::{
     crdt::{self, DataType, LeafType, TypedOperation, TypedUpdate},
     mutant,
     replica::Update,
-    version::{Content, KeyState, Stamp},
+    version::{Content, KeyState, Seen, Stamp},
 };
 use dynamo_storage::writer::WriteIntent;
 
@@ -33,7 +33,8 @@ impl Command {
 
     /// Returns true if the write removes the expiry of `record` instead of keeping it, because the bucket's
     /// removed TTL may have set that expiry. A CRDT that has no expiry also counts, so that its update
-    /// [renews concurrent updates](dynamo_core::bucket::NO_EXPIRY_MS).
+    /// [renews concurrent updates](dynamo_core::bucket::NO_EXPIRY_MS). So does a plain value without an expiry,
+    /// unless the put has read a newer version: the client may pass an expiry that an earlier write has removed.
     pub(in crate::coordinator) fn removes_expiry(&self, record: Option<&KeyState>, now_ms: u64) -> bool {
         let Some(record) = record.filter(|_| self.ttl_removed_ms > 0) else {
             return false;
@@ -42,8 +43,10 @@ impl Command {
             let mut live = record.live(now_ms).into_iter();
             live.any(|(_, sibling)| sibling.expires_at_ms.is_some())
         };
+        let has_seen = |context: &Seen| context.without(record.seen()).is_empty();
+        let is_current = self.change.content().is_none() || self.context.as_ref().is_some_and(has_seen);
         has_removable_expiry(record, self.ttl_removed_ms, now_ms)
-            || (self.change.content().is_none() && !record.is_deleted(now_ms) && !has_expiry())
+            || (is_current && !record.is_deleted(now_ms) && !has_expiry())
     }
 
     /// Builds the operation for the storage writer, timestamped with this node's clock.

@@ -275,7 +275,16 @@ fn values_in_use_stop_expiring_when_their_bucket_loses_its_ttl() {
                 .put_if(PutIfRequest { put: updates.pop() })
                 .await
                 .unwrap();
-            cluster.kv(2).put(updates.remove(0)).await.unwrap();
+            // A client that merges siblings passes the expiry of its first read again.
+            let update = updates.remove(0);
+            let context = cluster
+                .kv(2)
+                .put(update.clone())
+                .await
+                .unwrap()
+                .into_inner()
+                .context;
+            cluster.kv(2).put(PutRequest { context, ..update }).await.unwrap();
             host::sleep(31_000).await;
             let cart = cluster.http(1, 7700, &format!("GET /v1/carts/{key}")).await;
             let exists = async |key: &str| cluster.kv(0).get(get(key)).await.is_ok();
