@@ -36,7 +36,6 @@ final class Binding {
 
     private final Cluster cluster;
     private final AtomicReference<String> id = new AtomicReference<>("");
-    private volatile int moves;
     /** The members in the last identification of each cluster. */
     private final Map<String, List<Kv.RingMember>> members = new ConcurrentHashMap<>();
     /** True if an endpoint has led to another cluster since the last survey ended. */
@@ -61,10 +60,6 @@ final class Binding {
     /** Returns the cluster's UUID, or an empty string until a node has reported it. */
     String id() {
         return id.get();
-    }
-
-    int moves() {
-        return moves;
     }
 
     /** Returns false after an idle period, except for a call's last attempt while the endpoints are silent. */
@@ -140,7 +135,6 @@ final class Binding {
             Log.warn("the client follows its endpoints to another cluster, from " + id() + " to " + next);
             cluster.router.dropRing(() -> id.set(next));
             cluster.policyVersions.clear();
-            moves++;
             lastWarning = "";
         }
         isUndecided = next.isEmpty() && isInDoubt;

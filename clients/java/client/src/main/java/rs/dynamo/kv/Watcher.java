@@ -15,6 +15,7 @@ import java.util.HashSet;
 import java.util.LinkedHashMap;
 import java.util.List;
 import java.util.Map;
+import java.util.Objects;
 import java.util.Set;
 import java.util.concurrent.CompletableFuture;
 import java.util.function.Consumer;
@@ -45,8 +46,8 @@ final class Watcher {
     /** The attempts since the last Ready, including the stream that sent it. */
     private final Map<Node, Integer> attemptsByNode = new HashMap<>();
 
-    /** How often the client had moved to another cluster when the stream was opened. */
-    private int moves;
+    /** The UUID of the stream's cluster, or an empty string until a node has reported it. */
+    private String clusterId = "";
 
     private int attempts;
     private Backoff backoff = Backoff.betweenAttempts();
@@ -111,8 +112,8 @@ final class Watcher {
         after(nodes.refreshIfDue(bucket.timeout().toNanos()), refreshed -> {
             long timeoutNanos = bucket.attemptTimeout().toNanos();
             binding.onAttempt(timeoutNanos);
-            moves = binding.moves();
             Metadata headers = bucket.cluster().headers(Trace.NONE);
+            clusterId = Objects.requireNonNullElse(headers.get(Binding.HEADER), "");
             List<Node> fallbacks = binding.canWatchAtMembers()
                     ? bucket.cluster().router.fallbackNodes(attemptsByNode, timeoutNanos)
                     : List.of();
@@ -140,7 +141,9 @@ final class Watcher {
                         reconnectOrThrow(failure);
                         return;
                     }
-                    if (binding.moves() != moves) {
+                    if (clusterId.isEmpty()) {
+                        clusterId = binding.id();
+                    } else if (!clusterId.equals(binding.id())) {
                         reconnectOrThrow(Failure.local(Code.UNAVAILABLE, "the client has moved to another cluster"));
                         return;
                     }
