@@ -5,7 +5,7 @@ use dynamo_core::{
     crdt::{self, DataType, LeafType, TypedOperation, TypedUpdate},
     mutant,
     replica::Update,
-    version::{Content, KeyState, Seen, Stamp},
+    version::{Content, KeyState, Stamp},
 };
 use dynamo_storage::writer::WriteIntent;
 
@@ -43,7 +43,7 @@ impl Command {
             let mut live = record.live(now_ms).into_iter();
             live.any(|(_, sibling)| sibling.expires_at_ms.is_some())
         };
-        let has_seen = |context: &Seen| context.without(record.seen()).is_empty();
+        let has_seen = |context| record.seen().descends(context);
         let is_current = self.change.content().is_none() || self.context.as_ref().is_some_and(has_seen);
         has_removable_expiry(record, self.ttl_removed_ms, now_ms)
             || (is_current && !record.is_deleted(now_ms) && !has_expiry())

@@ -112,10 +112,15 @@ impl Target {
                  dynamoctl bucket set {into}{flags}"
             ));
         }
-        // For the restored values, a bucket without their TTL has had it removed. Recording that in a bucket with
-        // keys would also affect those keys' expiries.
+        // Restoring into a bucket without a TTL amounts to removing the backed-up bucket's TTL. Record that removal
+        // only in an unused bucket, because it would also make the expiries of existing keys removable.
         let has_had_ttl = |policy: &Policy| policy.ttl_ms > 0 || policy.ttl_removed_ms > 0;
-        if has_had_ttl(&backup_policy) && !has_had_ttl(&policy) && is_unused(&admin, into, output).await? {
+        // If the bucket lacks a policy, the check above has already found it in use.
+        if !lacks_policy
+            && has_had_ttl(&backup_policy)
+            && !has_had_ttl(&policy)
+            && is_unused(&admin, into, output).await?
+        {
             record_ttl_removal(global, into).await?;
             policy.ttl_removed_ms = TTL_REMOVED_MS_MAX;
         }
