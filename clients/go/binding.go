@@ -34,8 +34,7 @@ type binding struct {
 	// onMove discards the state that belongs to the former cluster.
 	onMove func()
 
-	id    atomic.Pointer[string] // nil until a node has reported the cluster
-	moves atomic.Int64
+	id atomic.Pointer[string] // nil until a node has reported the cluster
 	// Whether an endpoint has led to another cluster since the last survey ended.
 	isInDoubt atomic.Bool
 	// Whether the last survey was inconclusive, although an endpoint led to another cluster.
@@ -71,6 +70,12 @@ func (b *binding) withCluster(ctx context.Context) context.Context {
 		return metadata.AppendToOutgoingContext(ctx, clusterHeader, cluster)
 	}
 	return ctx
+}
+
+// requestedCluster returns the cluster that withCluster has added to ctx, or "" if it was not known.
+func requestedCluster(ctx context.Context) string {
+	headers, _ := metadata.FromOutgoingContext(ctx)
+	return cmp.Or(headers.Get(clusterHeader)...)
 }
 
 // canUseMembers returns false after an idle period, except for a call's last attempt while the endpoints are silent.
@@ -131,7 +136,6 @@ func (b *binding) run(routes *routes) time.Duration {
 		slog.Warn("dynamo: the client follows its endpoints to another cluster", "from", own, "to", next)
 		b.router.dropRing(func() { b.id.Store(&next) })
 		b.onMove()
-		b.moves.Add(1)
 		b.lastWarning = ""
 	}
 	b.isUndecided.Store(next == "" && b.isInDoubt.Load())

@@ -149,11 +149,11 @@ func (w *watch) follow(n *node) error {
 	ctx, cancel := context.WithCancel(w.o.caller)
 	defer cancel()
 	binding := w.o.client.shared.router.binding
-	moves := binding.moves.Load()
 	ctx, failed := w.o.client.shared.withHeaders(ctx)
 	if failed != nil {
 		return failed
 	}
+	cluster := requestedCluster(ctx)
 	start := time.Now()
 	// The timer runs only while waiting for the node, not while the caller handles an event.
 	silence := time.AfterFunc(w.silence, cancel)
@@ -179,7 +179,9 @@ func (w *watch) follow(n *node) error {
 			return w.onStreamFailure(ctx, n, start, failureOf(err, stream.Trailer(), true))
 		}
 		silence.Stop()
-		if binding.moves.Load() != moves {
+		if current := binding.cluster(); cluster == "" {
+			cluster = current
+		} else if cluster != current {
 			return &failure{code: codes.Unavailable, message: "the client has moved to another cluster"}
 		}
 		switch event := event.GetEvent().(type) {

@@ -21,6 +21,7 @@ from ._process import process
 from ._ring import CLUSTER_ID_BYTES, Ring
 from ._steps import GET_RING, Headers
 
+CLUSTER_HEADER = "dynamo-cluster"
 # A client with a ring checks an endpoint after the first time. After the second, it avoids the members until the check
 # has ended.
 CHECK_S, CHECK_VALIDITY_S = 2.0, 5.0
@@ -46,7 +47,6 @@ class Binding:
     def __init__(self, parent: Binding | None, timeout: float) -> None:
         self.cluster: str = parent.cluster if parent else ""
         """The cluster's UUID. Empty until a node has reported it."""
-        self.moves = 0
         self.is_in_doubt = False
         """An endpoint has led to another cluster since the last survey ended."""
         self.member_addresses: dict[str, list[str]] = dict(parent.member_addresses) if parent else {}
@@ -67,7 +67,7 @@ class Binding:
 
     def headers(self) -> Headers:
         """Returns the metadata with which a node of another cluster rejects the request."""
-        return (("dynamo-cluster", self.cluster),) if self.cluster else ()
+        return ((CLUSTER_HEADER, self.cluster),) if self.cluster else ()
 
     def bind(self, cluster: str) -> bool:
         """Sets the client's first cluster. Returns true if the client uses ``cluster``."""
@@ -125,7 +125,6 @@ class Binding:
                             "the client follows its endpoints to another cluster, from %s to %s", self.cluster, cluster
                         )
                         move(cluster)
-                        self.moves += 1
                         self._last_warning = ""
                     self._is_undecided = self.is_in_doubt and not cluster
                     self.is_in_doubt, self._paused_until = False, monotonic() + SURVEY_PAUSE_S

@@ -7,6 +7,7 @@ from dataclasses import dataclass
 
 from . import _kv_pb2 as kv
 from ._attempts import PAUSE_MAX_S, PAUSE_MIN_S
+from ._binding import CLUSTER_HEADER
 from ._clock import monotonic
 from ._errors import Error, Invalid, Unavailable
 from ._failures import DENIED, Failure
@@ -33,8 +34,8 @@ class Connection:
     nodes: Nodes
     node: Node
     lease: ChannelLease
-    moves: int
-    """How often the client had moved to another cluster when the stream was opened."""
+    cluster: str
+    """The UUID of the stream's cluster. Empty until a node has reported it."""
     unconfirmed: set[bytes]
     """Previously delivered keys that this stream has not sent yet."""
 
@@ -100,7 +101,9 @@ class WatchState:
         if self._closed:
             return
         router = self._ops.shared.routing.router()
-        if router.binding.moves != connection.moves:
+        cluster = router.binding.cluster
+        connection.cluster = connection.cluster or cluster
+        if connection.cluster != cluster:
             self._disconnect()
         elif isinstance(event, Failure):
             if event.is_foreign_cluster():
@@ -132,7 +135,6 @@ class WatchState:
                 yield from self._back_off(Failure("UNAVAILABLE", nodes.last_error))
             return
         self._attempts_by_node[node] += 1
-        moves = router.binding.moves
         try:
             headers = self._ops.shared.routing.headers(nodes)
         except Invalid as problem:
@@ -142,7 +144,8 @@ class WatchState:
         request.resume = self._has_delivered or self.ready
         setattr(request, "prefix" if self._prefix else "key", self._target)
         stream = yield Attempt(node, WATCH, request, self._silence, headers)
-        self._connection = Connection(stream, nodes, node, nodes.lease(node), moves, set(self._digests))
+        cluster = dict(headers).get(CLUSTER_HEADER, "")
+        self._connection = Connection(stream, nodes, node, nodes.lease(node), cluster, set(self._digests))
         if self._closed:
             self._disconnect()
 
