@@ -203,6 +203,31 @@ async fn write(
     Ok(tally)
 }
 
+/// Returns true if any value in the client's bucket expires. Reads the bucket up to the first such value.
+pub(super) async fn has_expiring_value(client: &Client) -> Result<bool, Failure> {
+    let failure = |error: &Error| Failure::client(format!("cannot read bucket {:?}", client.bucket()), error);
+    let mut pages = client.list_pages(ListOptions {
+        page_size: PAGE_KEYS,
+        ..ListOptions::default()
+    });
+    while let Some(page) = pages.next().await {
+        for found in read_page(client, &page.map_err(|error| failure(&error))?.keys).await {
+            match found {
+                Ok((found, typed_expiry)) => {
+                    let mut expiries = found.versions.iter().map(|value| value.expires_at_ms);
+                    if typed_expiry.is_some() || expiries.any(|expiry| expiry.is_some()) {
+                        return Ok(true);
+                    }
+                }
+                // The key was deleted after it was listed.
+                Err(Error::NotFound { .. }) => {}
+                Err(error) => return Err(failure(&error)),
+            }
+        }
+    }
+    Ok(false)
+}
+
 /// Reads `keys` with their expiry. Retries only `OVERLOADED`, with which nodes slow down background work.
 async fn read_page(client: &Client, keys: &[bytes::Bytes]) -> Vec<Result<(Found, Option<u64>), Error>> {
     let read = async |keys: Vec<bytes::Bytes>| {

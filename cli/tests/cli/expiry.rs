@@ -127,19 +127,37 @@ async fn restores_do_not_undo_the_removal_of_a_ttl() {
     run(&old, &format!("backup restore {path}/2 --only views --into copy")).await;
     assert_update_removes_only_the_buckets_ttl(&old, "copy").await;
 
-    // The application has created the bucket, without a TTL.
-    for backup in [1, 2] {
-        let bucket = format!("ensured-{backup}");
+    // The application has created the bucket without a TTL, and may have written to it.
+    for (backup, key) in [
+        (1, None),
+        (2, None),
+        (1, Some("permanent")),
+        (2, Some("permanent")),
+    ] {
+        let bucket = format!("ensured-{backup}-{}", key.unwrap_or("empty"));
         run(&old, &format!("bucket ensure {bucket} --conflict counter")).await;
-        run(
-            &old,
-            &format!("backup restore {path}/{backup} --only views --into {bucket}"),
-        )
-        .await;
+        if let Some(key) = key {
+            run(&old, &format!("-b {bucket} update counter {key}")).await;
+        }
+        let restore = format!("backup restore {path}/{backup} --only views --into {bucket}");
+        let restored = run(&old, &restore).await;
+        assert!(!restored.stderr.contains("expiry"), "{restored}");
         if backup == 1 {
             run(&old, &format!("-b {bucket} update counter after --ttl 1h")).await;
         }
         assert_update_removes_only_the_buckets_ttl(&old, &bucket).await;
+    }
+
+    // The restore does not change how updates treat the values that the bucket already has.
+    for backup in [1, 2] {
+        let bucket = format!("windows-{backup}");
+        run(&old, &format!("bucket ensure {bucket} --conflict counter")).await;
+        run(&old, &format!("-b {bucket} update counter window --ttl 1h")).await;
+        let restore = format!("backup restore {path}/{backup} --only views --into {bucket}");
+        let restored = run(&old, &restore).await;
+        assert!(restored.stderr.contains("keep that expiry"), "{restored}");
+        run(&old, &format!("-b {bucket} update counter window")).await;
+        assert!(expires(&old, &bucket, "window").await, "{bucket}");
     }
 
     // The removal is recorded only in the cluster.

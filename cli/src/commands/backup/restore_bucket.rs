@@ -54,6 +54,8 @@ mod missing;
 
 mod target;
 
+mod ttl_removal;
+
 /// Maximum number of keys that a single-bucket restore writes in one batch.
 const BATCH_KEYS: usize = 100;
 /// Limit on the record bytes in a batch. The last key may exceed it.
@@ -233,6 +235,7 @@ pub(super) async fn restore_bucket(
     let client = connect::background_client(global, Route::Ring)
         .await?
         .with_bucket(into);
+    let has_ttl_removal = Box::pin(ttl_removal::prepare(global, &client, &target)).await?;
     let mode = if options.replace {
         Mode::Overwrite
     } else {
@@ -256,13 +259,8 @@ pub(super) async fn restore_bucket(
     if total.is_empty() {
         missing.explain(&source.backup)?;
     }
-    if restorer.predates_ttl_removal.load(Relaxed)
-        && retry_if_changed(|| target::record_ttl_removal(global, into)).await?
-    {
-        output.note(&format!(
-            "some restored values have an expiry from a removed TTL, so the next update without a TTL removes the \
-             expiry of any value that is now in bucket {into:?}"
-        ));
+    if restorer.predates_ttl_removal.load(Relaxed) {
+        ttl_removal::finish(global, into, has_ttl_removal, output).await?;
     }
     retry_if_changed(|| target.restore_limits(global, output)).await?;
     for key in &total.omitted {

@@ -2,7 +2,7 @@
 
 use dynamo_proto::{
     admin::{Bucket, SetBucketRequest, bucket::Conflict},
-    v1::{GetRequest, PutIfRequest, PutRequest},
+    v1::{GetRequest, PutIfRequest, PutRequest, UpdateRequest, update_request::Operation},
 };
 use dynamo_sim::host::{
     self,
@@ -379,4 +379,46 @@ fn removal_of_a_ttl_includes_the_writes_of_members_that_were_cut_off() {
             }
         });
     }
+}
+
+/// Without the stored value, the update would create the counter, whose initial TTL would then be its own.
+#[test]
+fn initial_ttl_at_a_replica_that_missed_the_value_keeps_a_removed_ttl_removable() {
+    run(WITHOUT_REPAIR, 1, |cluster| async move {
+        upgrades::finish(&cluster, false).await.unwrap();
+        let set_ttl = async |ttl_ms: u64| {
+            let bucket = Some(Bucket {
+                name: "visits".into(),
+                conflict: Conflict::Counter.into(),
+                ttl_ms,
+                ..Bucket::default()
+            });
+            let request = SetBucketRequest { bucket, limits: None };
+            cluster.admin(1).set_bucket(request).await.unwrap();
+        };
+        let increment = |initial_ttl_ms: u64| UpdateRequest {
+            bucket: "visits".into(),
+            key: "home".into(),
+            operation: Some(Operation::Increment(1)),
+            initial_ttl_ms,
+            keep_expiry: true,
+            return_value: true,
+            ..UpdateRequest::default()
+        };
+        set_ttl(3_600_000).await;
+        cluster.wait_settled().await;
+        cluster.kill(2);
+        cluster.kv(1).update(increment(0)).await.unwrap();
+        set_ttl(0).await;
+        cluster.start(2);
+        cluster.wait_settled().await;
+
+        let kept = cluster.kv(2).update(increment(60_000)).await.unwrap();
+        let expires_in_ms = kept.get_ref().expires_in_ms;
+        assert!(expires_in_ms > 3_000_000, "{expires_in_ms}");
+        cluster.kv(1).update(increment(0)).await.unwrap();
+        let found = cluster.http(1, 7700, "GET /v1/visits/home?r=all").await;
+        assert!(found.lines().any(|line| line == "3"), "{found}");
+        assert!(!found.to_lowercase().contains("expires"), "{found}");
+    });
 }

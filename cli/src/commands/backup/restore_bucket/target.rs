@@ -28,6 +28,7 @@ pub(super) struct Target {
     pub(super) backup_conflict: Conflict,
     pub(super) conflict: Conflict,
     pub(super) may_have_ttl: bool,
+    pub(super) has_ttl_removal: bool,
     /// The `ttl_removed_ms` that selects the backup's values whose expiry updates must remove. 0 if the target has a
     /// TTL.
     pub(super) ttl_removed_ms: u64,
@@ -56,9 +57,10 @@ impl Target {
             backup_conflict: conflict_rule(&backup_policy),
             conflict: conflict_rule(policy),
             may_have_ttl: policy.ttl_ms > 0,
+            has_ttl_removal: policy.ttl_removed_ms > 0,
             ttl_removed_ms: match (policy.ttl_ms, backup_policy.ttl_ms) {
                 (0, 0) => backup_policy.ttl_removed_ms,
-                (0, _) => policy.ttl_removed_ms,
+                (0, _) => TTL_REMOVED_MS_MAX,
                 _ => 0,
             },
             limits: request.limits,
@@ -79,7 +81,7 @@ impl Target {
             Err(failure) => return Err(failure),
         };
         let existing = listing.buckets.into_iter().find(|policy| policy.name == into);
-        let mut policy = existing.clone().unwrap_or_default();
+        let policy = existing.clone().unwrap_or_default();
         let flags = buckets::diff_as_flags(&policy, &backup_policy);
         let lacks_policy = existing.is_none() && (flags.is_some() || has_limits);
         let is_new = lacks_policy && is_unused(&admin, into, output).await?;
@@ -111,18 +113,6 @@ impl Target {
                 "bucket {into:?} keeps its policy, which differs from the backup's; to restore the policy: \
                  dynamoctl bucket set {into}{flags}"
             ));
-        }
-        // Restoring into a bucket without a TTL amounts to removing the backed-up bucket's TTL. Record that removal
-        // only in an unused bucket, because it would also make the expiries of existing keys removable.
-        let has_had_ttl = |policy: &Policy| policy.ttl_ms > 0 || policy.ttl_removed_ms > 0;
-        // If the bucket lacks a policy, the check above has already found it in use.
-        if !lacks_policy
-            && has_had_ttl(&backup_policy)
-            && !has_had_ttl(&policy)
-            && is_unused(&admin, into, output).await?
-        {
-            record_ttl_removal(global, into).await?;
-            policy.ttl_removed_ms = TTL_REMOVED_MS_MAX;
         }
         Ok(target(&policy))
     }
@@ -192,25 +182,8 @@ async fn create_policy(
     Ok(())
 }
 
-/// Makes updates remove the expiries that the restored values have from a removed TTL. Returns false if the bucket's
-/// policy already has that effect, and true if this changed the policy.
-pub(super) async fn record_ttl_removal(global: &Global, bucket: &str) -> Result<bool, Failure> {
-    let admin = Admin::connect_any(global).await?;
-    let mut listed = buckets::list(&admin).await?.buckets.into_iter();
-    let current = listed.find(|policy| policy.name == bucket).unwrap_or_default();
-    if current.ttl_removed_ms == TTL_REMOVED_MS_MAX {
-        return Ok(false);
-    }
-    let policy = Policy {
-        name: bucket.to_owned(),
-        ttl_removed_ms: TTL_REMOVED_MS_MAX,
-        ..current
-    };
-    set_bucket(&admin, &policy, None).await.map(|_| true)
-}
-
 /// Sets a policy, and returns the limits in effect.
-async fn set_bucket(
+pub(super) async fn set_bucket(
     admin: &Admin,
     policy: &Policy,
     limits: Option<&BucketLimits>,
