@@ -100,7 +100,7 @@
     - call: &windowed {call: counter_add_in_window, key: alice, by: 2, window_ms: 60000}
       requests:
         - is: Update
-          with: {increment: 2, return_value: true, initial_ttl_ms: 60000, ttl_ms: 0}
+          with: {increment: 2, return_value: true, initial_ttl_ms: 60000, ttl_ms: 0, must_expire: true}
           reply: {typed: {counter: 5}, expires_in_ms: 1500}
       answer: {number: 5, remaining_ms: 1500}
     # A node of the previous release reports no expiry.

@@ -46,7 +46,7 @@ func (c *Client) Register(key string) Register { return Register{c, key} }
 // Add increments the counter (by may be negative) and returns the coordinator's view of it. Concurrent calls can
 // return the same number. If the call fails and may have been applied, retry it with [Again].
 func (n Counter) Add(ctx context.Context, by int64, options ...WriteOption) (number int64, err error) {
-	number, _, err = n.add(ctx, by, options)
+	number, _, err = n.add(ctx, by, false, options)
 	return number, err
 }
 
@@ -55,16 +55,19 @@ func (n Counter) Add(ctx context.Context, by int64, options ...WriteOption) (num
 func (n Counter) AddInWindow(
 	ctx context.Context, by int64, window time.Duration, options ...WriteOption,
 ) (number int64, remaining time.Duration, err error) {
-	number, remaining, err = n.add(ctx, by, append([]WriteOption{InitialTTL(window)}, options...))
+	number, remaining, err = n.add(ctx, by, true, append([]WriteOption{InitialTTL(window)}, options...))
 	if err == nil && remaining == 0 {
 		remaining = window
 	}
 	return number, remaining, err
 }
 
-func (n Counter) add(ctx context.Context, by int64, options []WriteOption) (number int64, remaining time.Duration, err error) {
+func (n Counter) add(
+	ctx context.Context, by int64, mustExpire bool, options []WriteOption,
+) (number int64, remaining time.Duration, err error) {
 	err = n.client.doUpdate(ctx, "counter_add", n.key, options, func(o *operation, w *write) error {
 		request := &pb.UpdateRequest{Operation: &pb.UpdateRequest_Increment{Increment: by}, ReturnValue: true}
+		request.MustExpire = mustExpire
 		reply, err := o.update(request, w)
 		if err != nil {
 			return err

@@ -29,6 +29,8 @@ mod sources;
 
 mod slice_backup;
 
+mod ttl_removal;
+
 mod write_quorum;
 
 use std::{fmt::Write as _, path::Path as FilePath, process::ExitCode, time::Duration};

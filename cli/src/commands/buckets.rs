@@ -4,8 +4,8 @@ use std::{collections::BTreeSet, process::ExitCode};
 
 use dynamo_proto::{
     admin::{
-        Bucket as Policy, BucketLimits, DeleteBucketPolicyRequest, ListBucketsRequest, ListBucketsResponse,
-        LocateRequest, LocateResponse, QuotaUsage, SetBucketRequest, SetBucketResponse,
+        Bucket as Policy, BucketLimits, DeleteBucketPolicyRequest, ListBucketsResponse, LocateRequest,
+        LocateResponse, QuotaUsage, SetBucketRequest, SetBucketResponse,
         admin_client::AdminClient,
         bucket::{Conflict as WireConflict, ReadRepair as WireReadRepair},
     },
@@ -13,7 +13,10 @@ use dynamo_proto::{
 };
 use serde_json::{Value, json};
 
-use super::contents::{self, BucketCounts};
+use super::{
+    contents::{self, BucketCounts},
+    policies,
+};
 use crate::{
     cli::{
         Global,
@@ -37,14 +40,17 @@ pub(crate) async fn bucket(global: &Global, options: &Bucket, output: Output) ->
         BucketAction::Drop(dropped) => return contents::drop(global, dropped, output).await,
         BucketAction::DeletePolicy(options) => delete_policy(global, options, output).await,
         BucketAction::List { no_count } => {
-            let admin = Admin::connect_any(global).await?;
+            let (admin, listing) = policies::list(global).await?;
+            if listing.is_isolated {
+                output.note(&format!("warning: {}", policies::describe_isolation(&admin)));
+            }
             let ListBucketsResponse {
                 buckets,
                 limits,
                 stored_buckets,
                 usage,
                 ..
-            } = list(&admin).await?;
+            } = listing;
             let policies = with_defaults(buckets, limits.iter().map(|limits| &limits.bucket));
             let counted = if *no_count {
                 None
@@ -117,8 +123,7 @@ where
 
 /// Lists the policy, applies the options, and writes the result unless the policy has changed in between.
 async fn set_policy(global: &Global, set: &BucketSet, output: Output) -> Result<(), Failure> {
-    let admin = Admin::connect_any(global).await?;
-    let listed = list(&admin).await?;
+    let (admin, listed) = policies::list(global).await?;
     let limits = apply_limit_options(&listed.limits, set);
     if limits.is_some() && !listed.supports_limits {
         return Err(Failure::older_release(format!(
@@ -161,7 +166,7 @@ async fn delete_policy(global: &Global, options: &BucketDeletePolicy, output: Ou
     };
     let send = |mut stub: AdminClient<_>, request| async move { stub.delete_bucket_policy(request).await };
     let attempted = format!("cannot delete the policy of bucket {name:?}");
-    let admin = Admin::connect_any(global).await?;
+    let (admin, _) = policies::list(global).await?;
     let reply = admin.call(attempted, request, send).await?;
     let json = json!({
         "name": name, "existed": reply.existed, "unreached": reply.unreached,
@@ -258,12 +263,6 @@ fn quota_notes(listed: &[(Policy, BucketCount)], limits: &[BucketLimits], usage:
         is_full.then(|| format!("\nbucket {:?} has reached its quota", policy.name))
     });
     notes.collect()
-}
-
-pub(super) async fn list(admin: &Admin) -> Result<ListBucketsResponse, Failure> {
-    let send = |mut stub: AdminClient<_>, request| async move { stub.list_buckets(request).await };
-    let attempted = "cannot list the buckets";
-    admin.call(attempted, ListBucketsRequest {}, send).await
 }
 
 /// Returns the request rate limit and the storage quota of a bucket, with 0 for unlimited.

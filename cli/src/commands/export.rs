@@ -9,15 +9,14 @@ use std::{
 };
 
 use dynamo_client::{Client, Error, Found, ListOptions, ReadOptions};
-use dynamo_proto::admin::{ListBucketsRequest, admin_client::AdminClient};
 use futures::StreamExt as _;
 use serde_json::json;
 
 use self::target::{Target, is_stdout};
 use crate::{
     cli::{Export, Global, RecordFormat},
-    commands::{contents, import::format_of, interrupted, throttle::Throttle},
-    connect::{self, Admin},
+    commands::{contents, import::format_of, interrupted, policies, throttle::Throttle},
+    connect,
     failure::Failure,
     formats::{
         Content, Plain, Record, Writer,
@@ -125,15 +124,10 @@ async fn is_unknown_bucket(global: &Global, bucket: &str, output: Output) -> boo
     if bucket == DEFAULT_BUCKET {
         return false;
     }
-    let Ok(admin) = Admin::connect_any(global).await else {
+    let Ok((admin, listing)) = policies::list(global).await else {
         return false;
     };
-    let send = |mut stub: AdminClient<_>, request| async move { stub.list_buckets(request).await };
-    let policies = admin.call("cannot list the buckets", ListBucketsRequest {}, send);
-    let Ok(policies) = policies.await else {
-        return false;
-    };
-    let has_policy = policies.buckets.iter().any(|policy| policy.name == bucket);
+    let has_policy = listing.buckets.iter().any(|policy| policy.name == bucket);
     let Ok(contents) = contents::count(&admin, bucket, output).await else {
         return false;
     };

@@ -67,6 +67,8 @@ mod import;
 
 mod export;
 
+mod policies;
+
 mod keys;
 
 mod progress;

@@ -84,7 +84,7 @@ async fn keeping_the_expiry_of_a_removed_ttl_does_not_make_it_the_values_own() {
 
 #[tokio::test]
 async fn restores_do_not_undo_the_removal_of_a_ttl() {
-    let (old, new) = tokio::join!(ring(1, 1, 1, 8), ring(1, 1, 1, 8));
+    let (old, new, prepared) = tokio::join!(ring(1, 1, 1, 8), ring(1, 1, 1, 8), ring(1, 1, 1, 8));
     let destination = tempfile::tempdir().unwrap();
     let path = destination.path().display();
     let run = async |ring: &LocalRing, line: &str| {
@@ -122,6 +122,12 @@ async fn restores_do_not_undo_the_removal_of_a_ttl() {
 
     run(&new, &format!("backup restore {path}/2")).await;
     assert_update_removes_only_the_buckets_ttl(&new, "views").await;
+
+    // The application has created the bucket before a full restore.
+    run(&prepared, "bucket ensure views --conflict counter").await;
+    let restored = run(&prepared, &format!("backup restore {path}/2")).await;
+    assert!(!restored.stderr.contains("polic"), "{restored}");
+    assert_update_removes_only_the_buckets_ttl(&prepared, "views").await;
 
     // The removal is recorded only in the backup.
     run(&old, &format!("backup restore {path}/2 --only views --into copy")).await;

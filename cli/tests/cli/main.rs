@@ -40,6 +40,7 @@ mod expiry;
 
 mod files;
 
+mod isolated;
 mod keys;
 
 mod kubernetes;

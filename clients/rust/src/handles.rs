@@ -102,7 +102,7 @@ impl CounterHandle {
     /// Like [`Self::add`] with `window` as the initial TTL, for a rate limiter. Also returns the time until
     /// the window ends.
     pub async fn add_in_window(self, by: i64, window: Duration) -> Result<WindowCount, Error> {
-        let updated = self.0.initial_ttl(window).returning().increment(by).await?;
+        let updated = self.0.in_window(window).returning().increment(by).await?;
         Ok(WindowCount {
             count: updated.value.as_ref().and_then(Typed::counter).unwrap_or(0),
             remaining: match updated.expires_in_ms {

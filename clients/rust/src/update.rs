@@ -34,6 +34,7 @@ pub struct Update<Output = Written> {
     ttl: Option<Duration>,
     initial_ttl: Option<Duration>,
     keep_expiry: bool,
+    must_expire: bool,
     is_conditional: bool,
     output: PhantomData<fn() -> Output>,
 }
@@ -105,6 +106,7 @@ impl Client {
             ttl: None,
             initial_ttl: None,
             keep_expiry: true,
+            must_expire: false,
             is_conditional: false,
             output: PhantomData,
         }
@@ -130,6 +132,7 @@ impl Update {
             ttl: self.ttl,
             initial_ttl: self.initial_ttl,
             keep_expiry: self.keep_expiry,
+            must_expire: self.must_expire,
             is_conditional: self.is_conditional,
             output: PhantomData,
         }
@@ -176,6 +179,12 @@ impl<Output: sealed::Output> Update<Output> {
     pub fn initial_ttl(mut self, ttl: Duration) -> Self {
         self.initial_ttl = Some(ttl);
         self
+    }
+
+    /// Like [`Update::initial_ttl`], but also applies to an existing value that has no expiry.
+    pub(crate) fn in_window(mut self, window: Duration) -> Self {
+        self.must_expire = true;
+        self.initial_ttl(window)
     }
 
     /// Makes the update conditional, like [`Client::put_if`]. Without a context it succeeds only if the key
@@ -295,6 +304,7 @@ impl<Output: sealed::Output> Update<Output> {
             ttl_ms,
             initial_ttl_ms,
             keep_expiry: self.keep_expiry,
+            must_expire: self.must_expire,
             removable_expiry: self.client.has_removable_expiries,
         };
         let mut updated = if self.is_conditional {

@@ -36,7 +36,7 @@ export async function read(operation: Operation, type: DataType): Promise<Found>
 export function update(
   operation: Operation,
   change: UpdateOperation,
-  fields: Partial<Expiry> & { context?: Uint8Array; returnValue?: boolean },
+  fields: Partial<Expiry> & { context?: Uint8Array; returnValue?: boolean; mustExpire?: boolean },
 ): Promise<UpdateResponse> {
   const request = { ...writeFields(operation), operation: change, keepExpiry: true, ...fields };
   return operation.write(KeyValue.method.update, (attempt) => ({ ...request, attempt }));
@@ -52,7 +52,7 @@ export async function remove(operation: Operation, type: DataType, change: Updat
 export async function increment(
   operation: Operation,
   by: number | bigint,
-  expiry: Expiry,
+  expiry: Expiry & { mustExpire?: boolean },
   again: DynamoError | undefined,
 ): Promise<WindowCount> {
   const value = amountIn(operation, by);

@@ -24,7 +24,7 @@ export function counter(key: KeyRunner): Counter {
       key.write("counter_add_in_window", options, (operation) => {
         const initialTtlMs = ttlIn(options.windowMs, operation.details(), "windowMs");
         if (!initialTtlMs) throw new TypeError("addInWindow() needs the option windowMs");
-        return increment(operation, by, { ttlMs: 0n, initialTtlMs }, options.again);
+        return increment(operation, by, { ttlMs: 0n, initialTtlMs, mustExpire: true }, options.again);
       }),
     get: (options = {}) =>
       key.read("counter_get", options, async (operation) => (await read(operation, "counter")).counter ?? 0),

@@ -162,6 +162,11 @@ impl Cluster {
         2 * unreachable > members.saturating_sub(1)
     }
 
+    /// Returns true if this node has a ring, and [is isolated](Self::is_isolated).
+    pub(crate) fn is_isolated_member(&self) -> bool {
+        self.rings.active().is_some() && self.is_isolated()
+    }
+
     /// Returns true if a member or a linked region is unreachable.
     pub(crate) fn is_any_absent(&self, rings: &ActiveRings) -> bool {
         let mut others = rings.layouts().members().filter(|member| *member != rings.me());

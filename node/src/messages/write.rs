@@ -38,6 +38,8 @@ pub(crate) struct Command {
     pub(crate) expires_at_ms: Option<u64>,
     /// If true, an existing CRDT keeps its expiry, and `expires_at_ms` applies only to a new one.
     pub(crate) keeps_expiry: bool,
+    /// If true, `expires_at_ms` also applies to an existing CRDT that has no expiry.
+    pub(crate) must_expire: bool,
     /// [`BucketPolicy::ttl_removed_ms`] if the write keeps the value's expiry only for lack of a TTL, and otherwise 0.
     pub(crate) ttl_removed_ms: u64,
     /// If true, the written value [has its own expiry](dynamo_core::version::Sibling::has_own_expiry), if any.
@@ -385,6 +387,7 @@ fn put_command(
         reuses_op_id: is_old_import(put),
         expires_at_ms,
         keeps_expiry: false,
+        must_expire: false,
         ttl_removed_ms: if is_implicit { policy.ttl_removed_ms } else { 0 },
         has_own_expiry: rules.marks_own_expiry && !put.removable_expiry,
         has_absolute_expiry: put.expires_at_ms > 0 || put.ttl_ms == 0,
@@ -428,6 +431,7 @@ fn delete_command(
         reuses_op_id: false,
         expires_at_ms,
         keeps_expiry: false,
+        must_expire: false,
         ttl_removed_ms: 0,
         has_own_expiry: false,
         has_absolute_expiry: false,
@@ -492,6 +496,7 @@ fn update_command(
         reuses_op_id: false,
         expires_at_ms,
         keeps_expiry,
+        must_expire: update.must_expire && update.initial_ttl_ms > 0,
         ttl_removed_ms: if is_implicit { policy.ttl_removed_ms } else { 0 },
         has_own_expiry: rules.marks_own_expiry && !update.removable_expiry,
         has_absolute_expiry: false,

@@ -135,7 +135,7 @@ impl LocalReplica {
             }
             Condition::ClockWrong => cluster.clock.error_ms().is_some_and(|ahead_ms| ahead_ms != 0),
             Condition::NeedsSalvage => self.unsalvaged_store.lock().is_some(),
-            Condition::Isolated => cluster.rings.active().is_some() && cluster.is_isolated(),
+            Condition::Isolated => cluster.is_isolated_member(),
             Condition::LongIsolation => self.is_isolated_for_too_long(),
             Condition::PublicCertificateExpired => self.security.is_public_certificate_expired(),
             Condition::CertificateExpiring => self.security.expiring_at_s().is_some(),

@@ -185,27 +185,44 @@ async fn sync_policy<A: Admin>(
         address: IpAddr::from([0, 0, 0, 0]),
         reason: "no member is ready".into(),
     });
-    for node in ready.iter().take(TRIES) {
-        last = sync_policy_via(object, &admin, *node, &ready, written).await;
-        if matches!(last, Ok(_) | Err(AdminError::Rejected { .. })) {
+    let mut failures = 0;
+    for &address in &ready {
+        last = match sync_policy_via(object, &admin, address, &ready, written)
+            .await
+            .transpose()
+        {
+            Some(result) => {
+                failures += usize::from(result.is_err());
+                result
+            }
+            None => Err(AdminError::NoResponse {
+                address,
+                reason: "the member cannot reach most of its peers".into(),
+            }),
+        };
+        if failures == TRIES || matches!(last, Ok(_) | Err(AdminError::Rejected { .. })) {
             break;
         }
     }
     Ok(last)
 }
 
+/// Returns `None` if the member is isolated: its policy may be outdated, and a change would not reach the others.
 async fn sync_policy_via<A: Admin>(
     object: &DynamoBucket,
     admin: &A,
     node: IpAddr,
     ready: &[IpAddr],
     written: bool,
-) -> Result<Synced, AdminError> {
+) -> Result<Option<Synced>, AdminError> {
     // The format generation is cluster-wide, so one member's report covers the others.
     if has_limits(object) && admin.brief_status(node).await?.report.is_too_old() {
-        return Ok(Synced::NodesTooOld);
+        return Ok(Some(Synced::NodesTooOld));
     }
     let list = admin.buckets(node).await?;
+    if list.is_isolated {
+        return Ok(None);
+    }
     let decision = decide(object, &list, written);
     if let Decision::Set(request) = &decision {
         tracing::info!(
@@ -227,7 +244,7 @@ async fn sync_policy_via<A: Admin>(
     } else {
         None
     };
-    Ok(Synced::Decided(decision, usage))
+    Ok(Some(Synced::Decided(decision, usage)))
 }
 
 /// Returns the highest quota usage that the sampled members report for `bucket`. Each member enforces the

@@ -321,3 +321,27 @@ fn count_k8s_node_lists(operator: &Operator) -> usize {
         .filter(|call| call.description.ends_with("/api/v1/nodes"))
         .count()
 }
+
+#[tokio::test(start_paused = true)]
+async fn bucket_policy_is_not_applied_through_the_members_of_a_cut_off_zone() {
+    let world = serving(9).await;
+    let others = [
+        "demo-b-0", "demo-b-1", "demo-b-2", "demo-c-0", "demo-c-1", "demo-c-2",
+    ];
+    for pod in ["demo-a-0", "demo-a-1", "demo-a-2"] {
+        world.nodes.break_links(world.ip(pod).await, &others);
+    }
+    let object = json!({
+        "apiVersion": "dynamo.rs/v1alpha1", "kind": "DynamoBucket", "metadata": {"name": "likes"},
+        "spec": {"cluster": "demo", "conflict": "counter"},
+    });
+    let (objects, object) = (
+        world.api::<DynamoBucket>(),
+        serde_json::from_value(object).unwrap(),
+    );
+    let object = objects.create(&PostParams::default(), &object).await.unwrap();
+    buckets::reconcile(Arc::new(object), world.operator().context.clone())
+        .await
+        .unwrap();
+    assert_eq!(world.nodes.bucket("likes").unwrap().conflict(), Conflict::Counter);
+}

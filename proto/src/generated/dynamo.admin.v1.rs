@@ -1474,6 +1474,9 @@ pub struct ListBucketsResponse {
     /// administrator, who finds them with CountBuckets, and in older releases.
     #[prost(string, repeated, tag = "5")]
     pub stored_buckets: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    /// The node cannot reach most of its peers, so its policies may be outdated. False in older releases.
+    #[prost(bool, tag = "6")]
+    pub is_isolated: bool,
 }
 /// The usage of a storage quota, as one node estimates it.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]

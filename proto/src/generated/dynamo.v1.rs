@@ -720,6 +720,10 @@ pub struct UpdateRequest {
     /// See PutRequest.
     #[prost(bool, tag = "21")]
     pub removable_expiry: bool,
+    /// `initial_ttl_ms` also applies to an existing value that has no expiry, so that a rate limiter's window always
+    /// ends. Older releases ignore this field.
+    #[prost(bool, tag = "22")]
+    pub must_expire: bool,
     #[prost(oneof = "update_request::Operation", tags = "3, 4, 5, 6, 7")]
     pub operation: ::core::option::Option<update_request::Operation>,
 }

@@ -624,6 +624,7 @@ impl Admin for FakeAdmin {
                 usage: usage.collect(),
                 buckets: state.buckets.values().cloned().collect(),
                 limits: limits.cloned().collect(),
+                is_isolated: state.broken_links.contains_key(&node),
                 ..pb::ListBucketsResponse::default()
             })
         };
@@ -633,6 +634,10 @@ impl Admin for FakeAdmin {
     async fn set_bucket(&self, node: IpAddr, request: pb::SetBucketRequest) -> Result<(), AdminError> {
         let (bucket, limits) = (request.bucket.unwrap(), request.limits);
         let set = |state: &mut State| {
+            // The change does not reach the other members.
+            if state.broken_links.contains_key(&node) {
+                return Ok(());
+            }
             if bucket.replicas > 3 {
                 return Err(rejection(
                     node,

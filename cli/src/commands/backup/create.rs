@@ -30,7 +30,7 @@ use super::{
 };
 use crate::{
     cli::{Global, backup::BackupCreate},
-    commands::buckets,
+    commands::{buckets, policies},
     connect::Admin,
     failure::Failure,
     output::Output,
@@ -543,23 +543,29 @@ impl BackupJob<'_> {
         Ok(current.chain(deleted.take(free_slots).cloned()).collect())
     }
 
-    /// Lists the buckets on any reachable member, preferably on one whose release reports their limits.
+    /// Lists the buckets on any reachable member. Prefers a member that is not isolated, and then one whose release
+    /// reports the limits.
     async fn list_buckets(&self) -> Result<ListBucketsResponse, Failure> {
-        let mut result = match Admin::connect_any(self.global).await {
-            Ok(admin) => buckets::list(&admin).await,
-            Err(failure) => Err(failure),
-        };
+        let rank = |listing: &ListBucketsResponse| (!listing.is_isolated, listing.supports_limits);
+        let mut result = policies::list(self.global).await;
         for holder in &self.cluster.layout().holders {
-            if result.as_ref().is_ok_and(|listing| listing.supports_limits) {
+            let best = result.as_ref().ok().map(|(_, listing)| rank(listing));
+            if best == Some((true, true)) {
                 break;
             }
             if let Ok(admin) = Admin::connect_to(&holder.admin_address, self.global).await
-                && let Ok(listing) = buckets::list(&admin).await
+                && let Ok(listing) = policies::list_at(&admin).await
+                && Some(rank(&listing)) > best
             {
-                result = Ok(listing);
+                result = Ok((admin, listing));
             }
         }
-        result
+        let (admin, listing) = result?;
+        if listing.is_isolated {
+            let cause = policies::describe_isolation(&admin);
+            self.output.note(&format!("warning: {cause}"));
+        }
+        Ok(listing)
     }
 
     /// Stores the bucket policies in the manifest. With an encrypter, also marks the backup as encrypted.

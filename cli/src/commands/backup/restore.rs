@@ -147,7 +147,9 @@ async fn restore_cluster(
     let (restore, text) = match result.map(|result| result.outcome) {
         Err(error) => return Err(explain(ATTEMPTED, &error, restorer.unfinished().await.as_ref())),
         Ok(RestoreOutcome::Restored(restore)) => {
-            source.report_policies().await;
+            if let Err(failure) = Box::pin(source.finish_policies()).await {
+                output.note(&format!("the policies were not checked: {}", failure.line()));
+            }
             json["expired"] = json!(source.expired.get());
             let expired = match source.expired.get() {
                 0 => String::new(),

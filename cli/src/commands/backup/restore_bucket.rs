@@ -29,6 +29,7 @@ use serde_json::json;
 use self::{byte_cap::ByteCap, missing::NoMatchHints, target::Target};
 use super::{
     OpenBackup, SLICE_CONCURRENCY, cluster::Cluster, latest, progress::SliceProgress, protection, to_failure,
+    ttl_removal,
 };
 use crate::{
     cli::{Global, Route, backup::BackupRestore},
@@ -53,8 +54,6 @@ mod byte_cap;
 mod missing;
 
 mod target;
-
-mod ttl_removal;
 
 /// Maximum number of keys that a single-bucket restore writes in one batch.
 const BATCH_KEYS: usize = 100;
@@ -235,7 +234,8 @@ pub(super) async fn restore_bucket(
     let client = connect::background_client(global, Route::Ring)
         .await?
         .with_bucket(into);
-    let has_ttl_removal = Box::pin(ttl_removal::prepare(global, &client, &target)).await?;
+    let has_ttl_removal =
+        !target.lacks_ttl_removal() || Box::pin(ttl_removal::prepare(global, &client)).await?;
     let mode = if options.replace {
         Mode::Overwrite
     } else {

@@ -15,7 +15,7 @@ use crate::{
     commands::{
         buckets, change, cluster, diagnostics,
         fan_out::{self, CONCURRENCY, NodeResult},
-        maintenance, slow_requests, status, top,
+        maintenance, policies, slow_requests, status, top,
     },
     connect::{self, Admin},
     failure::Failure,
@@ -159,7 +159,7 @@ async fn collect_cluster(global: &Global, nodes: &[Node], contents: &Contents) {
         Ok(change::render::transition_json(&transition))
     };
     let policies = async |admin: &Admin| {
-        let listed = buckets::list(admin).await?;
+        let listed = policies::list_at(admin).await?;
         let json = |policy| buckets::policy_json(policy, &listed.limits);
         Ok(listed.buckets.iter().map(json).collect())
     };

@@ -37,12 +37,17 @@ pub(crate) async fn start() -> String {
 
 /// Starts the service of the previous release with the given cluster availability, and returns its address.
 pub(crate) async fn start_with(availability: Availability) -> String {
-    serve(availability, FORMATS_MIN).await
+    serve(availability, FORMATS_MIN, false).await
 }
 
 /// Starts the service of a node that is too old to report a format generation, and returns its address.
 pub(crate) async fn start_too_old() -> String {
-    serve(healthy(), 0).await
+    serve(healthy(), 0, false).await
+}
+
+/// Starts the service of a member that cannot reach its peers, and returns its address.
+pub(crate) async fn start_isolated() -> String {
+    serve(healthy(), FORMATS_MIN, true).await
 }
 
 fn healthy() -> Availability {
@@ -53,12 +58,13 @@ fn healthy() -> Availability {
     }
 }
 
-async fn serve(availability: Availability, formats: u32) -> String {
+async fn serve(availability: Availability, formats: u32, is_isolated: bool) -> String {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let address = listener.local_addr().unwrap().to_string();
     let service = AdminServer::new(FakeAdmin {
         address: address.clone(),
         formats,
+        is_isolated,
         availability,
         buckets: Mutex::default(),
         count_rejections: Mutex::default(),
@@ -74,6 +80,7 @@ async fn serve(availability: Availability, formats: u32) -> String {
 struct FakeAdmin {
     address: String,
     formats: u32,
+    is_isolated: bool,
     availability: Availability,
     buckets: Mutex<Vec<Bucket>>,
     count_rejections: Mutex<u32>,
@@ -514,6 +521,7 @@ impl Admin for FakeAdmin {
         let buckets = self.buckets.lock().unwrap().clone();
         Ok(Response::new(ListBucketsResponse {
             buckets,
+            is_isolated: self.is_isolated,
             ..ListBucketsResponse::default()
         }))
     }

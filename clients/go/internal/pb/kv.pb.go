@@ -3121,8 +3121,11 @@ type UpdateRequest struct {
 	Attempt    *Attempt `protobuf:"bytes,20,opt,name=attempt,proto3" json:"attempt,omitempty"`
 	// See PutRequest.
 	RemovableExpiry bool `protobuf:"varint,21,opt,name=removable_expiry,json=removableExpiry,proto3" json:"removable_expiry,omitempty"`
-	unknownFields   protoimpl.UnknownFields
-	sizeCache       protoimpl.SizeCache
+	// `initial_ttl_ms` also applies to an existing value that has no expiry, so that a rate limiter's window always
+	// ends. Older releases ignore this field.
+	MustExpire    bool `protobuf:"varint,22,opt,name=must_expire,json=mustExpire,proto3" json:"must_expire,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
 }
 
 func (x *UpdateRequest) Reset() {
@@ -3315,6 +3318,13 @@ func (x *UpdateRequest) GetAttempt() *Attempt {
 func (x *UpdateRequest) GetRemovableExpiry() bool {
 	if x != nil {
 		return x.RemovableExpiry
+	}
+	return false
+}
+
+func (x *UpdateRequest) GetMustExpire() bool {
+	if x != nil {
+		return x.MustExpire
 	}
 	return false
 }
@@ -5470,7 +5480,7 @@ const file_dynamo_rs_kv_internal_pb_kv_proto_rawDesc = "" +
 	"\x06weight\x18\x03 \x01(\rR\x06weight\x12%\n" +
 	"\x0eclient_address\x18\x04 \x01(\tR\rclientAddress\x12\x1d\n" +
 	"\n" +
-	"ip_address\x18\x05 \x01(\tR\tipAddress\"\xa0\x06\n" +
+	"ip_address\x18\x05 \x01(\tR\tipAddress\"\xc1\x06\n" +
 	"\rUpdateRequest\x12\x16\n" +
 	"\x06bucket\x18\x01 \x01(\tR\x06bucket\x12\x10\n" +
 	"\x03key\x18\x02 \x01(\fR\x03key\x12\x1e\n" +
@@ -5494,7 +5504,9 @@ const file_dynamo_rs_kv_internal_pb_kv_proto_rawDesc = "" +
 	"\vkeep_expiry\x18\x13 \x01(\bR\n" +
 	"keepExpiry\x126\n" +
 	"\aattempt\x18\x14 \x01(\v2\x1c.dynamo.rs.kv.client.AttemptR\aattempt\x12)\n" +
-	"\x10removable_expiry\x18\x15 \x01(\bR\x0fremovableExpiryB\v\n" +
+	"\x10removable_expiry\x18\x15 \x01(\bR\x0fremovableExpiry\x12\x1f\n" +
+	"\vmust_expire\x18\x16 \x01(\bR\n" +
+	"mustExpireB\v\n" +
 	"\toperation\"5\n" +
 	"\tSetUpdate\x12\x10\n" +
 	"\x03add\x18\x01 \x03(\fR\x03add\x12\x16\n" +

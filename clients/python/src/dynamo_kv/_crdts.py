@@ -81,10 +81,13 @@ class Crdt:
         """Increments a counter that expires at the end of a window."""
         if window is None:
             raise TypeError("add_in_window() needs a window")
-        return self._increment(by, None, window, again)
+        return self._increment(by, None, window, again, must_expire=True)
 
-    def _increment(self, by: int, ttl: Ttl, initial_ttl: Ttl, again: Error | None) -> Steps[WindowCount]:
-        request = self._prepare(kv.UpdateRequest(increment=encode_amount(by), return_value=True), again)
+    def _increment(
+        self, by: int, ttl: Ttl, initial_ttl: Ttl, again: Error | None, *, must_expire: bool = False
+    ) -> Steps[WindowCount]:
+        update = kv.UpdateRequest(increment=encode_amount(by), return_value=True, must_expire=must_expire)
+        request = self._prepare(update, again)
         with self.client.start("counter_add", self.key).as_write(request.op_id) as operation:
             operation.resume(again)
             request.ttl_ms, request.initial_ttl_ms = encode_ttls(ttl, initial_ttl)

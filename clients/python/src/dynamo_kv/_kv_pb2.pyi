@@ -472,7 +472,7 @@ class RingMember(_message.Message):
     def __init__(self, member_id: _Optional[str] = ..., zone: _Optional[str] = ..., weight: _Optional[int] = ..., client_address: _Optional[str] = ..., ip_address: _Optional[str] = ...) -> None: ...
 
 class UpdateRequest(_message.Message):
-    __slots__ = ("bucket", "key", "increment", "set", "flag", "register", "map", "context", "op_id", "w", "pw", "dw", "zones", "bucket_version", "expires_at_ms", "return_value", "ttl_ms", "initial_ttl_ms", "keep_expiry", "attempt", "removable_expiry")
+    __slots__ = ("bucket", "key", "increment", "set", "flag", "register", "map", "context", "op_id", "w", "pw", "dw", "zones", "bucket_version", "expires_at_ms", "return_value", "ttl_ms", "initial_ttl_ms", "keep_expiry", "attempt", "removable_expiry", "must_expire")
     BUCKET_FIELD_NUMBER: _ClassVar[int]
     KEY_FIELD_NUMBER: _ClassVar[int]
     INCREMENT_FIELD_NUMBER: _ClassVar[int]
@@ -494,6 +494,7 @@ class UpdateRequest(_message.Message):
     KEEP_EXPIRY_FIELD_NUMBER: _ClassVar[int]
     ATTEMPT_FIELD_NUMBER: _ClassVar[int]
     REMOVABLE_EXPIRY_FIELD_NUMBER: _ClassVar[int]
+    MUST_EXPIRE_FIELD_NUMBER: _ClassVar[int]
     bucket: str
     key: bytes
     increment: int
@@ -515,7 +516,8 @@ class UpdateRequest(_message.Message):
     keep_expiry: bool
     attempt: Attempt
     removable_expiry: bool
-    def __init__(self, bucket: _Optional[str] = ..., key: _Optional[bytes] = ..., increment: _Optional[int] = ..., set: _Optional[_Union[SetUpdate, _Mapping]] = ..., flag: _Optional[bool] = ..., register: _Optional[bytes] = ..., map: _Optional[_Union[MapUpdate, _Mapping]] = ..., context: _Optional[bytes] = ..., op_id: _Optional[bytes] = ..., w: _Optional[_Union[Replicas, _Mapping]] = ..., pw: _Optional[_Union[Replicas, _Mapping]] = ..., dw: _Optional[_Union[Replicas, _Mapping]] = ..., zones: _Optional[_Union[Replicas, _Mapping]] = ..., bucket_version: _Optional[int] = ..., expires_at_ms: _Optional[int] = ..., return_value: _Optional[bool] = ..., ttl_ms: _Optional[int] = ..., initial_ttl_ms: _Optional[int] = ..., keep_expiry: _Optional[bool] = ..., attempt: _Optional[_Union[Attempt, _Mapping]] = ..., removable_expiry: _Optional[bool] = ...) -> None: ...
+    must_expire: bool
+    def __init__(self, bucket: _Optional[str] = ..., key: _Optional[bytes] = ..., increment: _Optional[int] = ..., set: _Optional[_Union[SetUpdate, _Mapping]] = ..., flag: _Optional[bool] = ..., register: _Optional[bytes] = ..., map: _Optional[_Union[MapUpdate, _Mapping]] = ..., context: _Optional[bytes] = ..., op_id: _Optional[bytes] = ..., w: _Optional[_Union[Replicas, _Mapping]] = ..., pw: _Optional[_Union[Replicas, _Mapping]] = ..., dw: _Optional[_Union[Replicas, _Mapping]] = ..., zones: _Optional[_Union[Replicas, _Mapping]] = ..., bucket_version: _Optional[int] = ..., expires_at_ms: _Optional[int] = ..., return_value: _Optional[bool] = ..., ttl_ms: _Optional[int] = ..., initial_ttl_ms: _Optional[int] = ..., keep_expiry: _Optional[bool] = ..., attempt: _Optional[_Union[Attempt, _Mapping]] = ..., removable_expiry: _Optional[bool] = ..., must_expire: _Optional[bool] = ...) -> None: ...
 
 class SetUpdate(_message.Message):
     __slots__ = ("add", "remove")

@@ -89,6 +89,7 @@ pub(crate) fn list(api: &Api, is_visible: impl Fn(&str) -> bool) -> ListBucketsR
             .collect(),
         supports_limits: true,
         usage,
+        is_isolated: api.cluster.is_isolated_member(),
         ..ListBucketsResponse::default()
     }
 }

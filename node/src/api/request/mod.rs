@@ -22,7 +22,7 @@ use crate::{
         admission::{self, AdmittedBatch, Demand, DemandKind},
     },
     deadline::Deadline,
-    failure::Failure,
+    failure::{Failure, Reason},
     messages::convert,
     security::{Requester, Security},
 };
@@ -90,6 +90,18 @@ impl<'a> Operation<'a> {
             && let Err(failure) = coordinator.memory.admit_response(response.read_bytes())
         {
             result = Err(failure);
+        }
+        // Another member may have a newer policy that accepts the write, so the client must retry.
+        if let Err(failure) = &mut result
+            && failure.reason == Reason::WrongKind
+            && self.api.cluster.is_isolated_member()
+        {
+            failure.reason = Reason::StaleBucket;
+            failure.message = format!(
+                "this node cannot reach most of its peers, so its view of the bucket may be outdated; try \
+                 another node ({})",
+                failure.message
+            );
         }
         record.set_result(&result);
         result.map_err(|failure| failure.after_client_attempts(record.summary.attempt))

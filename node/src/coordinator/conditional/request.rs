@@ -186,7 +186,7 @@ impl CheckedWrite {
             renewals: crdt::Renewals::Known,
             ..self.command.typed_update(operation, &coordinator.replica, stamp)
         };
-        update.keeps_expiry &= !self.command.removes_expiry(state, update.wall_ms);
+        update.keeps_expiry &= !self.command.replaces_expiry(state, update.wall_ms);
         let applied = coordinator
             .key_locks
             .apply_update(&self.command.key, *data_type, state, update);

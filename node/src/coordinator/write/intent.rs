@@ -1,7 +1,7 @@
 //! Converts a validated write to the operation that the storage writer applies.
 
 use dynamo_core::{
-    bucket::has_removable_expiry,
+    bucket::{NO_EXPIRY_MS, has_removable_expiry},
     crdt::{self, DataType, LeafType, TypedOperation, TypedUpdate},
     mutant,
     replica::Update,
@@ -29,6 +29,17 @@ impl Command {
             WriteEffect::Typed(data_type, _) if self.returns_value => Some(*data_type),
             _ => None,
         }
+    }
+
+    /// Returns true if the write must not keep the expiry of `record`: it [removes](Self::removes_expiry) that
+    /// expiry, or it must expire and `record` does not.
+    pub(in crate::coordinator) fn replaces_expiry(&self, record: Option<&KeyState>, now_ms: u64) -> bool {
+        let never_expires = |record: &KeyState| {
+            let live = record.live(now_ms).into_iter();
+            let latest = live.filter_map(|(_, sibling)| sibling.expires_at_ms).max();
+            !record.is_deleted(now_ms) && latest.is_none_or(|expiry_ms| expiry_ms == NO_EXPIRY_MS)
+        };
+        (self.must_expire && record.is_some_and(never_expires)) || self.removes_expiry(record, now_ms)
     }
 
     /// Returns true if the write removes the expiry of `record` instead of keeping it, because the bucket's

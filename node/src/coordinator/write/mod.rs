@@ -329,8 +329,8 @@ pub(super) async fn apply_once(
     if command.change.content().is_none() {
         Box::pin(update_base::resolve(coordinator, rings, &mut command, deadline)).await?;
     }
-    if command.ttl_removed_ms > 0 {
-        Box::pin(update_base::apply_ttl_removal(
+    if command.ttl_removed_ms > 0 || command.must_expire {
+        Box::pin(update_base::resolve_expiry(
             coordinator,
             rings,
             &mut command,

@@ -86,9 +86,9 @@ pub(super) async fn resolve(
     Ok(())
 }
 
-/// Makes the written value permanent if the write [removes](Command::removes_expiry) the stored expiry. A put then
-/// has no expiry, and a CRDT update stores its infinite expiry.
-pub(super) async fn apply_ttl_removal(
+/// Keeps the write from copying a stored expiry that it [replaces](Command::replaces_expiry). A put then has no
+/// expiry, and a CRDT update stores its own, which is infinite after a TTL's removal.
+pub(super) async fn resolve_expiry(
     coordinator: &Arc<Coordinator>,
     rings: &Arc<ActiveRings>,
     command: &mut Command,
@@ -106,7 +106,7 @@ pub(super) async fn apply_ttl_removal(
         )
         .await;
     }
-    if command.removes_expiry(record.as_ref(), command.as_of_ms(replica)) {
+    if command.replaces_expiry(record.as_ref(), command.as_of_ms(replica)) {
         command.keeps_expiry = false;
         command
             .expires_at_ms

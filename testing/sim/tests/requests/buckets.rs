@@ -7,7 +7,8 @@ use dynamo_proto::admin::{
     RingTarget, SetBucketRequest, TargetMember, TasksRequest, TransitionRequest, backup_client::BackupClient,
 };
 use dynamo_proto::v1::{
-    EnsureBucketRequest, ListKeysRequest, ReplicaGetRequest, ensure_bucket_request::Conflict,
+    EnsureBucketRequest, ListKeysRequest, ReplicaGetRequest, SetUpdate, UpdateRequest,
+    ensure_bucket_request::Conflict, update_request::Operation,
 };
 use dynamo_sim::host::{
     self,
@@ -559,5 +560,38 @@ fn backup_that_is_paused_while_it_copies_hints_does_not_block_a_ring_change() {
         })
         .await;
         assert!(!copy.is_finished());
+    });
+}
+
+#[test]
+fn isolated_member_reports_that_its_policies_may_be_outdated() {
+    run(ClusterOptions::new(3), 1, |cluster| async move {
+        let is_isolated = async |node: usize| {
+            let listing = cluster.admin(node).list_buckets(ListBucketsRequest {}).await;
+            listing.unwrap().get_ref().is_isolated
+        };
+        for peer in [1, 2] {
+            add_link_fault(id(0), id(peer), Cut);
+        }
+        host::sleep(10_000).await;
+        assert_eq!([is_isolated(0).await, is_isolated(1).await], [true, false]);
+
+        let created = cluster.http(1, 7700, "PUT /v1/carts?conflict=set").await;
+        assert!(created.starts_with("HTTP/1.1 204"), "{created}");
+        let add = |bucket: &str| UpdateRequest {
+            bucket: bucket.into(),
+            key: "alice".into(),
+            operation: Some(Operation::Set(SetUpdate {
+                add: vec!["milk".into()],
+                ..SetUpdate::default()
+            })),
+            ..UpdateRequest::default()
+        };
+        // Clients retry elsewhere after UNAVAILABLE, but not after INVALID_ARGUMENT.
+        let outdated = cluster.kv(0).update(add("carts")).await.unwrap_err();
+        assert_eq!(outdated.code(), Code::Unavailable, "{outdated}");
+        cluster.kv(1).update(add("carts")).await.unwrap();
+        let wrong = cluster.kv(1).update(add("plain")).await.unwrap_err();
+        assert_eq!(wrong.code(), Code::InvalidArgument, "{wrong}");
     });
 }

@@ -422,3 +422,51 @@ fn initial_ttl_at_a_replica_that_missed_the_value_keeps_a_removed_ttl_removable(
         assert!(!found.to_lowercase().contains("expires"), "{found}");
     });
 }
+
+/// A refund just after the end of a rate limiter's window creates the counter without an expiry.
+#[test]
+fn window_starts_in_a_counter_that_has_no_expiry() {
+    run(ClusterOptions::new(3), 1, |cluster| async move {
+        upgrades::finish(&cluster, false).await.unwrap();
+        // The second bucket's TTL is removed, so its updates store an infinite expiry.
+        for (bucket, ttl_removed_ms) in [("limits", 0), ("removed", u64::MAX)] {
+            let policy = Some(Bucket {
+                name: bucket.into(),
+                conflict: Conflict::Counter.into(),
+                ttl_removed_ms,
+                ..Bucket::default()
+            });
+            let request = SetBucketRequest {
+                bucket: policy,
+                limits: None,
+            };
+            cluster.admin(0).set_bucket(request).await.unwrap();
+            let expires_in_ms = async |initial_ttl_ms: u64, must_expire: bool| {
+                let request = UpdateRequest {
+                    bucket: bucket.into(),
+                    key: "alice".into(),
+                    operation: Some(Operation::Increment(1)),
+                    initial_ttl_ms,
+                    must_expire,
+                    keep_expiry: true,
+                    return_value: true,
+                    ..UpdateRequest::default()
+                };
+                cluster
+                    .kv(0)
+                    .update(request)
+                    .await
+                    .unwrap()
+                    .get_ref()
+                    .expires_in_ms
+            };
+            assert_eq!(expires_in_ms(0, false).await, 0, "{bucket}");
+            assert_eq!(expires_in_ms(60_000, false).await, 0, "{bucket}");
+            for expected_s in [60, 40] {
+                let remaining_ms = expires_in_ms(60_000, true).await;
+                assert_eq!(remaining_ms.div_ceil(1000), expected_s, "{bucket}");
+                host::sleep(20_000).await;
+            }
+        }
+    });
+}

@@ -21,11 +21,10 @@ use crate::{
         backup::{
             OpenBackup, open_repository, parse_address,
             progress::{SliceProgress, SlicesDone},
-            to_failure,
+            to_failure, ttl_removal,
         },
-        buckets,
+        policies,
     },
-    connect::Admin,
     failure::Failure,
     output::Output,
     values,
@@ -125,18 +124,31 @@ impl<'a> BackupSource<'a> {
         }
     }
 
-    /// Prints a note for each bucket whose policy or limits differ from the backup's.
-    pub(super) async fn report_policies(&self) {
-        let existing = match self.cluster_buckets().await {
-            Ok(existing) => existing,
-            Err(failure) => {
-                return self
-                    .output
-                    .note(&format!("the policies were not checked: {}", failure.line()));
+    /// Records a [removal](ttl_removal) in each bucket that had a TTL in the backup, but kept a policy that never had
+    /// one. Applications and `DynamoBucket` objects often create their buckets before a restore.
+    async fn record_ttl_removals(&self, existing: &[Bucket]) -> Result<(), Failure> {
+        let has_had_ttl = |bucket: &Bucket| bucket.ttl_ms > 0 || bucket.ttl_removed_ms > 0;
+        for wanted in self.buckets.iter().filter(|bucket| has_had_ttl(bucket)) {
+            let actual = existing.iter().find(|bucket| bucket.name == wanted.name);
+            if actual.is_some_and(|actual| !has_had_ttl(actual)) {
+                ttl_removal::record(self.global, &wanted.name).await?;
             }
-        };
+        }
+        Ok(())
+    }
+
+    /// Completes the restored policies, and prints a note for each bucket whose policy or limits differ from the
+    /// backup's.
+    pub(super) async fn finish_policies(&self) -> Result<(), Failure> {
+        let existing = self.cluster_buckets().await?;
+        self.record_ttl_removals(&existing).await?;
         for (original, wanted) in self.backup.backup.buckets.iter().zip(&self.buckets) {
-            let difference = match existing.iter().find(|bucket| bucket.name == wanted.name) {
+            let actual = existing.iter().find(|bucket| bucket.name == wanted.name);
+            let actual = actual.map(|actual| Bucket {
+                ttl_removed_ms: wanted.ttl_removed_ms,
+                ..actual.clone()
+            });
+            let difference = match &actual {
                 None => {
                     "has no policy, because the cluster could not store the policy in the backup".to_owned()
                 }
@@ -157,11 +169,11 @@ impl<'a> BackupSource<'a> {
             self.output
                 .note(&format!("bucket {:?} {difference}", wanted.name));
         }
+        Ok(())
     }
 
     async fn cluster_buckets(&self) -> Result<Vec<Bucket>, Failure> {
-        let admin = Admin::connect_any(self.global).await?;
-        let listing = buckets::list(&admin).await?;
+        let (_, listing) = policies::list_current(self.global).await?;
         let buckets = listing
             .buckets
             .iter()

@@ -12,7 +12,7 @@ use dynamo_proto::admin::{Bucket as Policy, BucketLimits, SetBucketRequest, buck
 
 use crate::{
     cli::Global,
-    commands::{buckets, contents},
+    commands::{buckets, contents, policies},
     connect::Admin,
     failure::Failure,
     output::Output,
@@ -28,7 +28,7 @@ pub(super) struct Target {
     pub(super) backup_conflict: Conflict,
     pub(super) conflict: Conflict,
     pub(super) may_have_ttl: bool,
-    pub(super) has_ttl_removal: bool,
+    has_ttl_removal: bool,
     /// The `ttl_removed_ms` that selects the backup's values whose expiry updates must remove. 0 if the target has a
     /// TTL.
     pub(super) ttl_removed_ms: u64,
@@ -65,11 +65,7 @@ impl Target {
             },
             limits: request.limits,
         };
-        let listing = async {
-            let admin = Admin::connect_any(global).await?;
-            Ok::<_, Failure>((buckets::list(&admin).await?, admin))
-        };
-        let (listing, admin) = match listing.await {
+        let (admin, listing) = match policies::list_current(global).await {
             Ok(listing) => listing,
             // There is no policy to restore, so the caller does not need admin access.
             Err(_) if entry.is_none() => {
@@ -117,14 +113,18 @@ impl Target {
         Ok(target(&policy))
     }
 
+    /// Returns true if the backup's values can have an expiry from a TTL that the target has never had.
+    pub(super) fn lacks_ttl_removal(&self) -> bool {
+        self.ttl_removed_ms > 0 && !self.has_ttl_removal
+    }
+
     /// Replaces the provisional quota with the backup's limits. Reports any other limits that differ.
     pub(super) async fn restore_limits(&self, global: &Global, output: Output) -> Result<(), Failure> {
         let Some(limits) = &self.limits else {
             return Ok(());
         };
         let name = &limits.bucket;
-        let admin = Admin::connect_any(global).await?;
-        let listing = buckets::list(&admin).await?;
+        let (admin, listing) = policies::list_current(global).await?;
         let mut current = listing.limits.into_iter().find(|limits| limits.bucket == *name);
         if let Some(provisional) = current
             .as_ref()
@@ -183,7 +183,7 @@ async fn create_policy(
 }
 
 /// Sets a policy, and returns the limits in effect.
-pub(super) async fn set_bucket(
+async fn set_bucket(
     admin: &Admin,
     policy: &Policy,
     limits: Option<&BucketLimits>,

@@ -82,21 +82,27 @@ final class Crdts {
 
     /** {@code again} is the failure of the call that this call retries, or null. */
     static Call<Long> increment(String key, long by, Expiry expiry, DynamoException again) {
-        return increment(key, by, expiry, again, (count, expiresInMs) -> count);
+        return increment(key, by, expiry, false, again, (count, expiresInMs) -> count);
     }
 
     static Call<WindowCount> incrementInWindow(String key, long by, Expiry options, Duration window) {
         var expiry = new Expiry(options.ttl(), Objects.requireNonNull(window, "window"));
         BiFunction<Long, Long, WindowCount> result = (count, expiresInMs) ->
                 new WindowCount(count, expiresInMs == 0 ? window : Duration.ofMillis(expiresInMs));
-        return increment(key, by, expiry, null, result);
+        return increment(key, by, expiry, true, null, result);
     }
 
     /** {@code result} receives the counter's value and the response's {@code expires_in_ms}. */
     private static <T> Call<T> increment(
-            String key, long by, Expiry expiry, DynamoException again, BiFunction<Long, Long, T> result) {
+            String key,
+            long by,
+            Expiry expiry,
+            boolean mustExpire,
+            DynamoException again,
+            BiFunction<Long, Long, T> result) {
         return Writes.call("counter_add", key, op -> {
             var request = retryableRequest(op, expiry, again).setIncrement(by).setReturnValue(true);
+            request.setMustExpire(mustExpire);
             return send(op, request).thenCompose(reply -> {
                 // The node omits the value if its own read after the update fails.
                 var typed = reply.hasTyped()

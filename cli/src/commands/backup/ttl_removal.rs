@@ -5,31 +5,26 @@
 
 use dynamo_client::Client;
 use dynamo_core::bucket::TTL_REMOVED_MS_MAX;
-use dynamo_proto::admin::Bucket as Policy;
+use dynamo_proto::admin::{Bucket as Policy, SetBucketRequest};
 
-use super::target::{Target, set_bucket};
 use crate::{
     cli::Global,
     commands::{
         buckets::{self, retry_if_changed},
-        export,
+        export, policies,
     },
-    connect::Admin,
     failure::Failure,
     output::Output,
 };
 
-/// Records the removal before the first key is restored, unless the target has values with their own expiry, which
-/// updates would then remove too. Returns true if the target's policy has a removal.
-pub(super) async fn prepare(global: &Global, client: &Client, target: &Target) -> Result<bool, Failure> {
-    if target.ttl_removed_ms == 0 || target.has_ttl_removal {
-        return Ok(target.has_ttl_removal);
-    }
+/// Records the removal before a bucket restore, unless the client's bucket has values with their own expiry, which
+/// updates would then remove too. Returns true if the removal is recorded.
+pub(super) async fn prepare(global: &Global, client: &Client) -> Result<bool, Failure> {
     let attempt = async {
         if export::has_expiring_value(client).await? {
             return Ok(false);
         }
-        retry_if_changed(|| record(global, client.bucket())).await?;
+        record(global, client.bucket()).await?;
         Ok::<_, Failure>(true)
     };
     match attempt.await {
@@ -39,7 +34,7 @@ pub(super) async fn prepare(global: &Global, client: &Client, target: &Target) -
     }
 }
 
-/// Completes a restore that has written such values. `has_removal` is the result of [`prepare`].
+/// Completes a bucket restore that has written such values. `has_removal` is true if the policy has a removal.
 pub(super) async fn finish(
     global: &Global,
     bucket: &str,
@@ -50,10 +45,11 @@ pub(super) async fn finish(
         output.note(&format!(
             "warning: restored values have an expiry from the backed-up bucket's TTL. Updates in bucket {bucket:?} \
              keep that expiry, so the values expire even while they are in use. To avoid that, restore into a new \
-             bucket with --into"
+             bucket with --into; or, to make updates remove the expiry of every value that is now in this bucket, run \
+             `dynamoctl bucket set {bucket} --ttl 36500d`, and then the same with `--ttl never`"
         ));
     // A removal from before format generation 6 covers only earlier writes, so it must be repeated.
-    } else if retry_if_changed(|| record(global, bucket)).await? {
+    } else if record(global, bucket).await? {
         output.note(&format!(
             "some restored values have an expiry from a removed TTL, so the next update without a TTL removes the \
              expiry of any value that is now in bucket {bucket:?}"
@@ -63,17 +59,21 @@ pub(super) async fn finish(
 }
 
 /// Records a removal that covers all values in the bucket. Returns false if the policy already had one.
-async fn record(global: &Global, bucket: &str) -> Result<bool, Failure> {
-    let admin = Admin::connect_any(global).await?;
-    let mut listed = buckets::list(&admin).await?.buckets.into_iter();
-    let current = listed.find(|policy| policy.name == bucket).unwrap_or_default();
-    if current.ttl_removed_ms == TTL_REMOVED_MS_MAX {
-        return Ok(false);
-    }
-    let policy = Policy {
-        name: bucket.to_owned(),
-        ttl_removed_ms: TTL_REMOVED_MS_MAX,
-        ..current
-    };
-    set_bucket(&admin, &policy, None).await.map(|_| true)
+pub(super) async fn record(global: &Global, bucket: &str) -> Result<bool, Failure> {
+    retry_if_changed(|| async {
+        let (admin, listing) = policies::list_current(global).await?;
+        let mut listed = listing.buckets.into_iter();
+        let current = listed.find(|policy| policy.name == bucket).unwrap_or_default();
+        if current.ttl_removed_ms == TTL_REMOVED_MS_MAX {
+            return Ok(false);
+        }
+        let bucket = Some(Policy {
+            name: bucket.to_owned(),
+            ttl_removed_ms: TTL_REMOVED_MS_MAX,
+            ..current
+        });
+        let request = SetBucketRequest { bucket, limits: None };
+        buckets::set_if_unchanged(&admin, request).await.map(|_| true)
+    })
+    .await
 }
