@@ -124,6 +124,9 @@ where
 /// Lists the policy, applies the options, and writes the result unless the policy has changed in between.
 async fn set_policy(global: &Global, set: &BucketSet, output: Output) -> Result<(), Failure> {
     let (admin, listed) = policies::list(global).await?;
+    if listed.is_isolated {
+        output.note(&format!("warning: {}", policies::describe_isolation(&admin)));
+    }
     let limits = apply_limit_options(&listed.limits, set);
     if limits.is_some() && !listed.supports_limits {
         return Err(Failure::older_release(format!(

@@ -67,6 +67,8 @@ mod import;
 
 mod export;
 
+mod majority;
+
 mod policies;
 
 mod keys;

@@ -1,15 +1,9 @@
-//! Selects the member at which a command reads and changes bucket policies.
-//!
-//! Policies spread by gossip. An isolated member therefore has outdated ones, and a change that it accepts does not
-//! reach the members that serve the clients.
+//! Lists the bucket policies, and selects the member at which a command changes them.
 
 use dynamo_proto::admin::{ListBucketsRequest, ListBucketsResponse, admin_client::AdminClient};
 
-use crate::{
-    cli::Global,
-    connect::{self, Admin},
-    failure::Failure,
-};
+use super::majority::{self, Candidates};
+use crate::{cli::Global, connect::Admin, failure::Failure};
 
 const ATTEMPTED: &str = "cannot list the buckets";
 
@@ -19,22 +13,17 @@ pub(super) async fn list_at(admin: &Admin) -> Result<ListBucketsResponse, Failur
     admin.call(ATTEMPTED, ListBucketsRequest {}, send).await
 }
 
-/// Lists the policies at one of the admin addresses, and returns the connection to it. Uses an isolated member only
-/// if no other member responds.
+/// Lists the policies at any member, and returns the connection to it. Uses an isolated member only if no other
+/// member responds.
 pub(super) async fn list(global: &Global) -> Result<(Admin, ListBucketsResponse), Failure> {
-    let mut addresses = connect::admin_addresses(global).await?;
-    let admin = Admin::connect_first(&mut addresses, global).await?;
-    let listing = list_at(&admin).await?;
-    while listing.is_isolated
-        && let Ok(other) = Admin::connect_first(&mut addresses, global).await
-    {
-        if let Ok(current) = list_at(&other).await
-            && !current.is_isolated
-        {
-            return Ok((other, current));
-        }
-    }
-    Ok((admin, listing))
+    let request = |admin: Admin| async move { list_at(&admin).await };
+    Box::pin(majority::query(
+        global,
+        Candidates::AnyMember,
+        request,
+        |listing| listing.is_isolated,
+    ))
+    .await
 }
 
 /// Like [`list`], but fails instead of using an isolated member.

@@ -15,7 +15,10 @@ use serde_json::{Map, Value, json};
 
 use crate::{
     cli::{Global, Status},
-    commands::fan_out::{self, NodeResult},
+    commands::{
+        fan_out::{self, NodeResult},
+        majority::{self, Candidates},
+    },
     connect::{Admin, with_connection_options},
     failure::{FULL_RESTART, Failure},
     output::{Columns, Output},
@@ -37,15 +40,7 @@ mod security;
 /// A link to another region affects it only while this region rejects reads, as it does
 /// during its initial copy. A bucket over its quota does not affect it.
 pub(crate) async fn status(global: &Global, options: &Status, output: Output) -> Result<ExitCode, Failure> {
-    let query = |admin: Admin| request_status(admin, options.all);
-    let mut results = fan_out::query(global, options.all, query).await?;
-    if options.all {
-        reject_foreign_nodes(global, &mut results).await?;
-        let full_status = |address: String| async move {
-            request_status(fan_out::connect_to_member(global, &address).await?, false).await
-        };
-        availability::complete(&mut results, full_status).await;
-    }
+    let mut results = Box::pin(query(global, options.all)).await?;
     for result in &mut results {
         if let Ok(status) = &result.response {
             result.member.clone_from(&status.member_id);
@@ -140,6 +135,27 @@ pub(super) async fn request_status(admin: Admin, is_brief: bool) -> Result<Statu
         stub.status(request).await
     };
     admin.call("cannot read the status", StatusRequest {}, send).await
+}
+
+/// Returns the statuses of all members, or else that of one given node, preferably not an isolated one.
+async fn query(global: &Global, all: bool) -> Result<Vec<NodeResult<StatusResponse>>, Failure> {
+    let request = |admin: Admin| request_status(admin, all);
+    if !all {
+        let is_isolated = |status: &StatusResponse| conditions(status).contains(Condition::Isolated);
+        let (admin, status) = majority::query(global, Candidates::Given, request, is_isolated).await?;
+        return Ok(vec![NodeResult {
+            member: String::new(),
+            address: admin.address,
+            response: Ok(status),
+        }]);
+    }
+    let mut results = fan_out::query(global, true, request).await?;
+    reject_foreign_nodes(global, &mut results).await?;
+    let full_status = |address: String| async move {
+        request_status(fan_out::connect_to_member(global, &address).await?, false).await
+    };
+    availability::complete(&mut results, full_status).await;
+    Ok(results)
 }
 
 /// Replaces the statuses of nodes that belong to another cluster than the selected node with errors.

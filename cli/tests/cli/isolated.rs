@@ -10,7 +10,9 @@ use crate::{
 
 #[tokio::test]
 async fn policies_are_read_and_changed_at_a_member_that_is_not_isolated() {
-    let (isolated, connected) = (admin::start_isolated().await, admin::start().await);
+    let connected = admin::start().await;
+    let isolated = admin::start_isolated("").await;
+    let knows_peer = admin::start_isolated(&connected).await;
     let both = format!("{isolated},{connected}");
     let list = async |addresses: &str| {
         run_admin(addresses, &["bucket", "list", "--no-count"])
@@ -21,7 +23,7 @@ async fn policies_are_read_and_changed_at_a_member_that_is_not_isolated() {
     run_admin(&both, &["bucket", "set", "carts", "--conflict", "set"])
         .await
         .success();
-    for addresses in [&connected, &both] {
+    for addresses in [&connected, &both, &knows_peer] {
         let listed = list(addresses).await;
         assert!(
             listed.text().contains("carts") && listed.stderr.is_empty(),
@@ -39,32 +41,51 @@ async fn policies_are_read_and_changed_at_a_member_that_is_not_isolated() {
 }
 
 #[tokio::test]
-async fn bucket_restore_creates_no_policy_at_an_isolated_member() {
-    let mut ring = ring(3, 3, 3, 8).await;
-    let destination = tempfile::tempdir().unwrap();
-    let path = destination.path().display();
+async fn status_prefers_a_given_member_that_is_not_isolated() {
+    let connected = admin::start().await;
+    let isolated = admin::start_isolated(&connected).await;
+    let both = format!("{isolated},{connected}");
+    for (addresses, expected) in [(&both, "n1"), (&isolated, "isolated")] {
+        let status = run_admin(addresses, &["status", "-o", "json"]).await;
+        assert_eq!(status.json()["nodes"][0]["member_id"], expected, "{status}");
+    }
+}
+
+/// The two members of the remaining zone would accept the writes, with a sloppy quorum.
+#[tokio::test]
+async fn imports_and_restores_write_nothing_through_an_isolated_zone() {
+    let mut ring = ring(6, 3, 3, 8).await;
+    let directory = tempfile::tempdir().unwrap();
+    let path = directory.path().display();
+    std::fs::write(directory.path().join("views.csv"), "key,value\nhome,100\n").unwrap();
     for line in [
         "bucket set views --conflict counter",
         "-b views update counter home",
-        &format!("backup create {path}"),
+        &format!("backup create {path}/backups"),
     ] {
         ctl(&ring, &line.split(' ').collect::<Vec<_>>()).await.success();
     }
-    for node in ["node-2", "node-3"] {
+    for node in ["node-2", "node-3", "node-5", "node-6"] {
         ring.kill(node).await.unwrap();
     }
     let list = async || ctl(&ring, &["bucket", "list", "--no-count"]).await.success();
-    until("node-1 is isolated", async || {
+    until("the zone is isolated", async || {
         list().await.stderr.contains("may be outdated")
     })
     .await;
 
-    let restore = format!("backup restore {path}/1 --only views --into copy");
-    let restored = ctl(&ring, &restore.split(' ').collect::<Vec<_>>()).await;
-    assert_eq!(restored.code, 1, "{restored}");
-    assert!(
-        restored.stderr.contains("cannot reach most of its peers"),
-        "{restored}"
-    );
+    for (line, cause) in [
+        (
+            format!("backup restore {path}/backups/1 --only views --into copy"),
+            "cannot reach most of its peers",
+        ),
+        (
+            format!("-b copy import {path}/views.csv --merge --give-up-after 1s --timeout 1s"),
+            "cannot read the bucket's policy",
+        ),
+    ] {
+        let output = ctl(&ring, &line.split(' ').collect::<Vec<_>>()).await;
+        assert!(output.code == 1 && output.stderr.contains(cause), "{output}");
+    }
     assert!(!list().await.text().contains("copy"));
 }

@@ -144,12 +144,16 @@ async fn restore_cluster(
         .await;
     source.progress.finish();
     let mut json = json!({ "number": number, "id": name.id, "records": records });
-    let (restore, text) = match result.map(|result| result.outcome) {
+    let outcome = result.map(|result| result.outcome);
+    if let Ok(RestoreOutcome::Restored(_) | RestoreOutcome::AlreadyRestored(_)) = outcome {
+        Box::pin(source.record_ttl_removals()).await.map_err(|failure| {
+            failure.hint("the records are restored, but not all bucket policies; run the command again")
+        })?;
+    }
+    let (restore, text) = match outcome {
         Err(error) => return Err(explain(ATTEMPTED, &error, restorer.unfinished().await.as_ref())),
         Ok(RestoreOutcome::Restored(restore)) => {
-            if let Err(failure) = Box::pin(source.finish_policies()).await {
-                output.note(&format!("the policies were not checked: {}", failure.line()));
-            }
+            source.report_policies().await;
             json["expired"] = json!(source.expired.get());
             let expired = match source.expired.get() {
                 0 => String::new(),

@@ -1,24 +1,60 @@
 //! Looks up the bucket's policy through the client port, because an import may lack access to the admin port.
 //!
-//! The lookup is an `ensure_bucket` call, which would create a policy for an empty bucket that has none. So a
-//! request must just have found or written a live key, and reported that the bucket has a policy.
+//! The lookup of a setting is an `ensure_bucket` call, which would create a policy for an empty bucket that has none.
+//! So a request must just have found or written a live key, and reported that the bucket has a policy.
 
 use std::time::Duration;
 
-use dynamo_client::{Conflict, Error, Typed};
+use dynamo_client::{Conflict, Error, ReadOptions, Replicas, Typed};
 use tokio::sync::OnceCell;
 
 use super::store::{Loader, is_denied};
-use crate::values;
+use crate::{failure::Failure, values};
+
+/// The number of keys that are tried until one has a majority of its primaries.
+const PROBE_KEYS: u8 = 4;
 
 /// The parts of the bucket's policy that have been looked up.
 #[derive(Debug, Default)]
 pub(super) struct PolicyFacts {
     is_lww: OnceCell<bool>,
     ttl: OnceCell<Option<Duration>>,
+    version_check: OnceCell<Result<(), Failure>>,
 }
 
 impl Loader<'_> {
+    /// Makes the client learn the version of the bucket's policy, which its later requests require. Otherwise an
+    /// isolated member could store values under an outdated policy, with the wrong type. Such a member cannot serve a
+    /// read from a majority of the primaries.
+    pub(super) async fn require_current_policy(&self) -> Result<(), Failure> {
+        let read = || Box::pin(self.read_from_majority());
+        self.policy.version_check.get_or_init(read).await.clone()
+    }
+
+    async fn read_from_majority(&self) -> Result<(), Failure> {
+        let options = ReadOptions {
+            pr: Some(Replicas::Quorum),
+            ..ReadOptions::default()
+        };
+        let read = async |_| {
+            let mut result = Ok(());
+            for key in 0..PROBE_KEYS {
+                result = self.client.find_with([0, key], &options).await.map(drop);
+                if !matches!(&result, Err(error) if error.reason() == "QUORUM_NOT_MET") {
+                    break;
+                }
+            }
+            vec![result]
+        };
+        match self.throttle.retry(&[()], self.on_retry, read).await.pop() {
+            // An import with --merge needs no permission to read.
+            Some(Err(error)) if !is_denied(&error) => {
+                Err(Failure::client("cannot read the bucket's policy", &error))
+            }
+            _ => Ok(()),
+        }
+    }
+
     /// Returns true if the last write wins in the bucket.
     pub(super) async fn is_lww(&self) -> Result<bool, Error> {
         let look_up = || async {

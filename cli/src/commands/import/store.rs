@@ -165,6 +165,12 @@ impl<'a> Loader<'a> {
 
     /// Stores a batch of distinct keys, and returns one outcome per key.
     pub(in crate::commands) async fn store(&self, batch: &[DesiredKey]) -> Vec<Outcome> {
+        // The other modes write a key only after such a read.
+        if !self.mode.keeps_existing_keys()
+            && let Err(failure) = self.require_current_policy().await
+        {
+            return vec![Outcome::Aborted(failure); batch.len()];
+        }
         let mut outcomes = vec![Outcome::Absent; batch.len()];
         let (mut plain, mut typed, mut deletions) = (Vec::new(), Vec::new(), Vec::new());
         for (index, desired) in batch.iter().enumerate() {

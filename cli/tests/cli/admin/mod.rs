@@ -13,10 +13,10 @@ use dynamo_proto::{
         DeleteSetAsideResponse, ExchangeInfo, ExchangesRequest, ExchangesResponse, FinishUpgradeRequest,
         FinishUpgradeResponse, ForgetRequest, ForgetResponse, HintCount, HintsRequest, HintsResponse,
         InspectRequest, InspectResponse, JoinRequest, JoinResponse, ListBucketsRequest, ListBucketsResponse,
-        LocalGetRequest, LocalGetResponse, LocateRequest, LocateResponse, MemberShare, MembershipLogRequest,
-        MembershipLogResponse, MerkleRootRequest, MerkleRootResponse, MovedRequest, MovedResponse,
-        NewClusterRequest, NewClusterResponse, PauseTaskRequest, PauseTaskResponse, PeerInfo, PeersRequest,
-        PeersResponse, PlanRequest, PlanResponse, PreferenceEntry, PreferenceListRequest,
+        LocalGetRequest, LocalGetResponse, LocateRequest, LocateResponse, MemberCondition, MemberShare,
+        MembershipLogRequest, MembershipLogResponse, MerkleRootRequest, MerkleRootResponse, MovedRequest,
+        MovedResponse, NewClusterRequest, NewClusterResponse, PauseTaskRequest, PauseTaskResponse, PeerInfo,
+        PeersRequest, PeersResponse, PlanRequest, PlanResponse, PreferenceEntry, PreferenceListRequest,
         PreferenceListResponse, RepairRequest, RepairResponse, ReplicaState, RingRequest, RingResponse,
         SalvageProgress, SalvageRequest, SetAsideStore, SetBucketRequest, SetBucketResponse, SiblingInfo,
         SkippedRecord, StatusRequest, StatusResponse, TaskInfo, TasksRequest, TasksResponse,
@@ -37,17 +37,18 @@ pub(crate) async fn start() -> String {
 
 /// Starts the service of the previous release with the given cluster availability, and returns its address.
 pub(crate) async fn start_with(availability: Availability) -> String {
-    serve(availability, FORMATS_MIN, false).await
+    serve(availability, FORMATS_MIN, None).await
 }
 
 /// Starts the service of a node that is too old to report a format generation, and returns its address.
 pub(crate) async fn start_too_old() -> String {
-    serve(healthy(), 0, false).await
+    serve(healthy(), 0, None).await
 }
 
-/// Starts the service of a member that cannot reach its peers, and returns its address.
-pub(crate) async fn start_isolated() -> String {
-    serve(healthy(), FORMATS_MIN, true).await
+/// Starts the service of a member that cannot reach its peers, and returns its address. `peer` is the admin
+/// address of one of them.
+pub(crate) async fn start_isolated(peer: &str) -> String {
+    serve(healthy(), FORMATS_MIN, Some(peer.to_owned())).await
 }
 
 fn healthy() -> Availability {
@@ -58,13 +59,13 @@ fn healthy() -> Availability {
     }
 }
 
-async fn serve(availability: Availability, formats: u32, is_isolated: bool) -> String {
+async fn serve(availability: Availability, formats: u32, isolated_from: Option<String>) -> String {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let address = listener.local_addr().unwrap().to_string();
     let service = AdminServer::new(FakeAdmin {
         address: address.clone(),
         formats,
-        is_isolated,
+        isolated_from,
         availability,
         buckets: Mutex::default(),
         count_rejections: Mutex::default(),
@@ -80,7 +81,7 @@ async fn serve(availability: Availability, formats: u32, is_isolated: bool) -> S
 struct FakeAdmin {
     address: String,
     formats: u32,
-    is_isolated: bool,
+    isolated_from: Option<String>,
     availability: Availability,
     buckets: Mutex<Vec<Bucket>>,
     count_rejections: Mutex<u32>,
@@ -151,6 +152,17 @@ impl Admin for FakeAdmin {
             ..Default::default()
         };
         status.set_state(State::Valid);
+        if self.isolated_from.is_some() {
+            status.member_id = "isolated".into();
+            status
+                .health
+                .get_or_insert_default()
+                .conditions
+                .push(MemberCondition {
+                    name: "Isolated".into(),
+                    ..Default::default()
+                });
+        }
         Ok(Response::new(status))
     }
 
@@ -225,7 +237,7 @@ impl Admin for FakeAdmin {
             member: true,
             last_error: "connection refused".into(),
             // Nothing listens on the discard port of a test machine's loopback.
-            admin_address: "127.0.0.1:9".into(),
+            admin_address: self.isolated_from.as_deref().unwrap_or("127.0.0.1:9").into(),
             ..Default::default()
         };
         // Only n1 can reach this member.
@@ -521,7 +533,7 @@ impl Admin for FakeAdmin {
         let buckets = self.buckets.lock().unwrap().clone();
         Ok(Response::new(ListBucketsResponse {
             buckets,
-            is_isolated: self.is_isolated,
+            is_isolated: self.isolated_from.is_some(),
             ..ListBucketsResponse::default()
         }))
     }

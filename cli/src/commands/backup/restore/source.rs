@@ -126,22 +126,30 @@ impl<'a> BackupSource<'a> {
 
     /// Records a [removal](ttl_removal) in each bucket that had a TTL in the backup, but kept a policy that never had
     /// one. Applications and `DynamoBucket` objects often create their buckets before a restore.
-    async fn record_ttl_removals(&self, existing: &[Bucket]) -> Result<(), Failure> {
-        let has_had_ttl = |bucket: &Bucket| bucket.ttl_ms > 0 || bucket.ttl_removed_ms > 0;
-        for wanted in self.buckets.iter().filter(|bucket| has_had_ttl(bucket)) {
-            let actual = existing.iter().find(|bucket| bucket.name == wanted.name);
-            if actual.is_some_and(|actual| !has_had_ttl(actual)) {
-                ttl_removal::record(self.global, &wanted.name).await?;
+    pub(super) async fn record_ttl_removals(&self) -> Result<(), Failure> {
+        let has_had_ttl = |bucket: &&Bucket| bucket.ttl_ms > 0 || bucket.ttl_removed_ms > 0;
+        let had_ttl: Vec<_> = self.buckets.iter().filter(has_had_ttl).collect();
+        if had_ttl.is_empty() {
+            return Ok(());
+        }
+        for actual in &self.cluster_buckets().await? {
+            if !has_had_ttl(&actual) && had_ttl.iter().any(|wanted| wanted.name == actual.name) {
+                ttl_removal::record(self.global, &actual.name).await?;
             }
         }
         Ok(())
     }
 
-    /// Completes the restored policies, and prints a note for each bucket whose policy or limits differ from the
-    /// backup's.
-    pub(super) async fn finish_policies(&self) -> Result<(), Failure> {
-        let existing = self.cluster_buckets().await?;
-        self.record_ttl_removals(&existing).await?;
+    /// Prints a note for each bucket whose policy or limits differ from the backup's.
+    pub(super) async fn report_policies(&self) {
+        let existing = match self.cluster_buckets().await {
+            Ok(existing) => existing,
+            Err(failure) => {
+                return self
+                    .output
+                    .note(&format!("the policies were not checked: {}", failure.line()));
+            }
+        };
         for (original, wanted) in self.backup.backup.buckets.iter().zip(&self.buckets) {
             let actual = existing.iter().find(|bucket| bucket.name == wanted.name);
             let actual = actual.map(|actual| Bucket {
@@ -169,7 +177,6 @@ impl<'a> BackupSource<'a> {
             self.output
                 .note(&format!("bucket {:?} {difference}", wanted.name));
         }
-        Ok(())
     }
 
     async fn cluster_buckets(&self) -> Result<Vec<Bucket>, Failure> {
