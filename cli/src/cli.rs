@@ -88,8 +88,8 @@ pub(crate) struct Global {
         value_delimiter = ','
     )]
     pub(crate) endpoint: Vec<String>,
-    /// Admin address of a node; repeatable, the first reachable node is used [default: found through --endpoint,
-    /// or 127.0.0.1:7702]
+    /// Admin address of a node; repeat it to list alternatives [default: found through --endpoint, or
+    /// 127.0.0.1:7702]
     #[arg(
         long,
         global = true,

@@ -83,6 +83,39 @@ async fn keeping_the_expiry_of_a_removed_ttl_does_not_make_it_the_values_own() {
 }
 
 #[tokio::test]
+async fn import_reports_expiring_records_with_a_remedy_that_works() {
+    let ring = ring(1, 1, 1, 8).await;
+    let directory = tempfile::tempdir().unwrap();
+    let file = directory.path().join("export.ndjson");
+    let path = file.display();
+    let run = async |line: &str| ctl(&ring, &line.split(' ').collect::<Vec<_>>()).await.success();
+    for (conflict, write) in [
+        ("counter", "update counter home"),
+        ("siblings", "put home 1"),
+        ("lww", "put home 1"),
+    ] {
+        for line in [
+            format!("bucket set {conflict} --conflict {conflict} --ttl 1h"),
+            format!("-b {conflict} {write}"),
+            format!("bucket set {conflict} --ttl never"),
+            format!("-b {conflict} export {path}"),
+            format!("-b {conflict} delete home"),
+        ] {
+            run(&line).await;
+        }
+        let imported = run(&format!("-b {conflict} import {path}")).await;
+        assert!(imported.stderr.contains("1 stored records expire"), "{imported}");
+
+        let mut record = run(&format!("-b {conflict} export")).await.json();
+        record.as_object_mut().unwrap().remove("expires_at_ms").unwrap();
+        std::fs::write(&file, format!("{record}\n")).unwrap();
+        let imported = run(&format!("-b {conflict} import {path} --overwrite")).await;
+        assert!(!imported.stderr.contains("expire"), "{imported}");
+        assert_eq!(run(&format!("-b {conflict} export")).await.json(), record);
+    }
+}
+
+#[tokio::test]
 async fn restores_do_not_undo_the_removal_of_a_ttl() {
     let (old, new, prepared) = tokio::join!(ring(1, 1, 1, 8), ring(1, 1, 1, 8), ring(1, 1, 1, 8));
     let destination = tempfile::tempdir().unwrap();
@@ -127,6 +160,12 @@ async fn restores_do_not_undo_the_removal_of_a_ttl() {
     run(&prepared, "bucket ensure views --conflict counter").await;
     let restored = run(&prepared, &format!("backup restore {path}/2")).await;
     assert!(!restored.stderr.contains("polic"), "{restored}");
+    let repeat = async || run(&prepared, &format!("backup restore {path}/2")).await;
+    assert!(repeat().await.text().contains("nothing was changed"));
+    // The policy lacks the removal, as after an interrupted restore.
+    run(&prepared, "bucket delete-policy views --force").await;
+    run(&prepared, "bucket set views --conflict counter").await;
+    assert!(repeat().await.text().contains("policies are now restored"));
     assert_update_removes_only_the_buckets_ttl(&prepared, "views").await;
 
     // The removal is recorded only in the backup.

@@ -145,11 +145,14 @@ async fn restore_cluster(
     source.progress.finish();
     let mut json = json!({ "number": number, "id": name.id, "records": records });
     let outcome = result.map(|result| result.outcome);
-    if let Ok(RestoreOutcome::Restored(_) | RestoreOutcome::AlreadyRestored(_)) = outcome {
-        Box::pin(source.record_ttl_removals()).await.map_err(|failure| {
+    let is_restored = matches!(
+        outcome,
+        Ok(RestoreOutcome::Restored(_) | RestoreOutcome::AlreadyRestored(_))
+    );
+    let has_changed_policy = is_restored
+        && Box::pin(source.record_ttl_removals()).await.map_err(|failure| {
             failure.hint("the records are restored, but not all bucket policies; run the command again")
         })?;
-    }
     let (restore, text) = match outcome {
         Err(error) => return Err(explain(ATTEMPTED, &error, restorer.unfinished().await.as_ref())),
         Ok(RestoreOutcome::Restored(restore)) => {
@@ -185,9 +188,14 @@ async fn restore_cluster(
                 ));
             }
             json["before"] = json!(true);
+            let change = if has_changed_policy {
+                "its bucket policies are now restored too"
+            } else {
+                "nothing was changed"
+            };
             (
                 restore,
-                format!("backup {number} was restored here before; nothing was changed"),
+                format!("backup {number} was restored here before; {change}"),
             )
         }
         Ok(outcome) => return Err(too_late(ATTEMPTED, &outcome)),

@@ -13,6 +13,7 @@ use std::{
 };
 
 use bytes::Bytes;
+use dynamo_core::bucket::NO_EXPIRY_MS;
 
 use super::store::encode_typed;
 use crate::formats::{Content, Lineage, Plain, typed};
@@ -75,6 +76,8 @@ pub(super) struct RecordCounts {
     pub(super) last: LinePosition,
     /// Records with a value that has not expired.
     pub(super) live: u64,
+    /// Live records that have an expiry.
+    pub(super) expiring: u64,
     pub(super) expired: u64,
     /// The latest expiry time among the expired records, in Unix milliseconds.
     pub(super) expired_at_ms: u64,
@@ -111,11 +114,16 @@ pub(super) fn reduce(key: Bytes, records: impl Iterator<Item = InputRecord>, now
             }
         }
         counts.last = record.position;
-        let expired_at_ms = record.content.expires_at_ms().filter(|at_ms| *at_ms <= now_ms);
+        let expires_at_ms = record
+            .content
+            .expires_at_ms()
+            .filter(|at_ms| *at_ms != NO_EXPIRY_MS);
+        let expired_at_ms = expires_at_ms.filter(|at_ms| *at_ms <= now_ms);
         if let Some(at_ms) = expired_at_ms {
             (counts.expired, counts.expired_at_ms) = (counts.expired + 1, counts.expired_at_ms.max(at_ms));
         } else if record.content != Content::Deleted {
             counts.live += 1;
+            counts.expiring += u64::from(expires_at_ms.is_some());
         }
         history.apply(record.content, expired_at_ms.is_some());
     }

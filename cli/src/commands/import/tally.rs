@@ -36,6 +36,8 @@ pub(super) struct Tally {
     finished_keys: u64,
     /// Number of unexpired records of the `stored_keys`.
     stored: u64,
+    /// Number of the `stored` records that have an expiry.
+    expiring: u64,
     stored_keys: u64,
     existing_keys: u64,
     deleted: u64,
@@ -103,6 +105,7 @@ impl Tally {
         match outcome {
             Outcome::Stored | Outcome::Unchanged => {
                 self.stored += counts.live;
+                self.expiring += counts.expiring;
                 self.stored_keys += 1;
                 return;
             }
@@ -194,7 +197,7 @@ impl Tally {
         let json = json!({
             "stored": self.stored, "keys": self.stored_keys, "existing": self.existing_keys,
             "deleted": self.deleted, "not_deleted": self.not_deleted, "expired": self.expired,
-            "failed": self.failed, "malformed": self.malformed,
+            "expiring": self.expiring, "failed": self.failed, "malformed": self.malformed,
             "complete": has_tried_all && !self.is_input_incomplete && self.fatal.is_none(), "files": self.files,
             "seconds": (seconds * 1000.0).round() / 1000.0, "per_second": per_second,
         });
@@ -202,6 +205,14 @@ impl Tally {
             let (stored, keys, rest) = (self.stored, self.stored_keys, self.describe_rest());
             format!("stored {stored} records of {keys} keys in {seconds:.1} s ({per_second} a second){rest}")
         })?;
+        if self.expiring > 0 {
+            output.note(&format!(
+                "{} stored records expire at their time in the input. Unless the bucket has a TTL, updates keep that \
+                 expiry, even while a value is in use. To store the values permanently, remove their expiry from the \
+                 input, and import it with --overwrite",
+                self.expiring
+            ));
+        }
         if self.is_refused(import) {
             return Err(self.refusal());
         }

@@ -125,19 +125,21 @@ impl<'a> BackupSource<'a> {
     }
 
     /// Records a [removal](ttl_removal) in each bucket that had a TTL in the backup, but kept a policy that never had
-    /// one. Applications and `DynamoBucket` objects often create their buckets before a restore.
-    pub(super) async fn record_ttl_removals(&self) -> Result<(), Failure> {
+    /// one. Applications and `DynamoBucket` objects often create their buckets before a restore. Returns true if
+    /// a policy was changed.
+    pub(super) async fn record_ttl_removals(&self) -> Result<bool, Failure> {
         let has_had_ttl = |bucket: &&Bucket| bucket.ttl_ms > 0 || bucket.ttl_removed_ms > 0;
         let had_ttl: Vec<_> = self.buckets.iter().filter(has_had_ttl).collect();
         if had_ttl.is_empty() {
-            return Ok(());
+            return Ok(false);
         }
+        let mut is_changed = false;
         for actual in &self.cluster_buckets().await? {
             if !has_had_ttl(&actual) && had_ttl.iter().any(|wanted| wanted.name == actual.name) {
-                ttl_removal::record(self.global, &actual.name).await?;
+                is_changed |= ttl_removal::record(self.global, &actual.name).await?;
             }
         }
-        Ok(())
+        Ok(is_changed)
     }
 
     /// Prints a note for each bucket whose policy or limits differ from the backup's.
