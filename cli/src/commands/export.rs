@@ -8,14 +8,17 @@ use std::{
     time::Duration,
 };
 
-use dynamo_client::{Client, Error, Found, ListOptions, ReadOptions};
+use dynamo_client::{Client, Error, Found, ListOptions};
 use futures::StreamExt as _;
 use serde_json::json;
 
 use self::target::{Target, is_stdout};
 use crate::{
     cli::{Export, Global, RecordFormat},
-    commands::{contents, import::format_of, interrupted, policies, throttle::Throttle},
+    commands::{
+        contents, import::format_of, interrupted, policies, sloppy_quorum::read_from_primaries,
+        throttle::Throttle,
+    },
     connect,
     failure::Failure,
     formats::{
@@ -225,7 +228,7 @@ pub(super) async fn has_expiring_value(client: &Client) -> Result<bool, Failure>
 /// Reads `keys` with their expiry. Retries only `OVERLOADED`, with which nodes slow down background work.
 async fn read_page(client: &Client, keys: &[bytes::Bytes]) -> Vec<Result<(Found, Option<u64>), Error>> {
     let read = async |keys: Vec<bytes::Bytes>| {
-        let results = client.batch_get_until(&keys, &ReadOptions::default()).await;
+        let results = read_from_primaries(client, &keys).await;
         let results = results.into_iter().map(|result| match result {
             Err(error) if error.reason() == "OVERLOADED" => Err(error),
             result => Ok(result),

@@ -69,6 +69,8 @@ mod export;
 
 mod majority;
 
+mod sloppy_quorum;
+
 mod policies;
 
 mod keys;

@@ -1,4 +1,4 @@
-//! Bucket policies while an admin address leads to a member that is cut off from its peers.
+//! Bucket policies and bulk commands while members are cut off from their peers.
 
 use dynamo_test_support::until;
 
@@ -83,9 +83,47 @@ async fn imports_and_restores_write_nothing_through_an_isolated_zone() {
             format!("-b copy import {path}/views.csv --merge --give-up-after 1s --timeout 1s"),
             "cannot read the bucket's policy",
         ),
+        // The zone's copy is no evidence that the key still exists.
+        (
+            format!("-b views import {path}/views.csv --give-up-after 1s --timeout 1s"),
+            "could not store 1 records",
+        ),
     ] {
         let output = ctl(&ring, &line.split(' ').collect::<Vec<_>>()).await;
         assert!(output.code == 1 && output.stderr.contains(cause), "{output}");
     }
     assert!(!list().await.text().contains("copy"));
+}
+
+#[tokio::test]
+async fn bulk_writes_warn_about_a_sloppy_quorum() {
+    let mut ring = ring(4, 4, 3, 8).await;
+    let directory = tempfile::tempdir().unwrap();
+    let path = directory.path().join("views.csv");
+    let rows: Vec<_> = (0..20).map(|key| format!("key-{key},1\n")).collect();
+    std::fs::write(&path, format!("key,value\n{}", rows.concat())).unwrap();
+    for conflict in ["lww", "counter"] {
+        let set = ["bucket", "set", conflict, "--conflict", conflict, "--w", "3"];
+        ctl(&ring, &set).await.success();
+    }
+    for is_sloppy in [false, true] {
+        if is_sloppy {
+            ring.kill("node-4").await.unwrap();
+        }
+        for bucket in ["lww", "counter"] {
+            for command in [
+                ["import", path.to_str().unwrap(), "--overwrite"],
+                ["delete", "--prefix=key", "--yes"],
+            ] {
+                let output = ctl(&ring, &[&["-b", bucket], &command[..]].concat())
+                    .await
+                    .success();
+                assert_eq!(
+                    output.stderr.contains("reads can miss them"),
+                    is_sloppy,
+                    "{output}"
+                );
+            }
+        }
+    }
 }

@@ -40,6 +40,7 @@ use crate::{
             store::{Loader, Mode, Outcome},
         },
         region::unreplicated,
+        sloppy_quorum::SloppyWrites,
         throttle::Throttle,
     },
     connect::{self, Port},
@@ -241,9 +242,10 @@ pub(super) async fn restore_bucket(
     } else {
         Mode::Create
     };
+    let sloppy_writes = SloppyWrites::default();
     let loader = |client| {
         let throttle = Throttle::new(CONCURRENCY, options.give_up_after);
-        Loader::new(client, mode, throttle, &on_retry)
+        Loader::new(client, mode, throttle, &on_retry, &sloppy_writes)
     };
     let restorer = BucketRestorer {
         removable_expiry_loader: loader(client.with_removable_expiries()),
@@ -256,6 +258,7 @@ pub(super) async fn restore_bucket(
         predates_ttl_removal: false.into(),
     };
     let total = Box::pin(restorer.all_slices(source, cluster.as_ref(), output)).await?;
+    sloppy_writes.warn(output);
     if total.is_empty() {
         missing.explain(&source.backup)?;
     }

@@ -51,8 +51,9 @@ impl Loader<'_> {
         let write = async |entries| self.client.batch_put_until(entries, &options).await;
         let results = self.throttle.retry(&entries, self.on_retry, write).await;
         for ((first, _), result) in keys.iter().zip(results) {
-            if let Err(error) = result {
-                outcomes[first.index] = failed(first.key, &error);
+            match result {
+                Ok(written) => self.sloppy_writes.record(&written.info),
+                Err(error) => outcomes[first.index] = failed(first.key, &error),
             }
         }
     }

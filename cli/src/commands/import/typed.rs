@@ -271,7 +271,9 @@ impl ValueWriter<'_> {
         };
         let attempt = async |_| vec![send(update.clone(), step.clone(), is_map).await];
         let mut results = loader.throttle.retry(&[()], loader.on_retry, attempt).await;
-        Ok(results.remove(0)?.context)
+        let updated = results.remove(0)?;
+        loader.sloppy_writes.record(&updated.info);
+        Ok(updated.context)
     }
 
     fn reject_unfinished(&self, reason: &str) -> Outcome {
