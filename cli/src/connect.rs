@@ -9,7 +9,7 @@ use std::{
     time::Duration,
 };
 
-use dynamo_client::{Builder, Client, Coordination, Dial};
+use dynamo_client::{Builder, Client, Coordination, Dial, Quorums, Replicas};
 use dynamo_proto::admin::{TasksRequest, admin_client::AdminClient};
 use dynamo_tls::tcp::first_success;
 use dynamo_tls::{CREDENTIALS_DIR, Credentials};
@@ -184,6 +184,18 @@ pub(crate) async fn bulk_client(global: &Global, route: Route) -> Result<Client,
 /// Like [`bulk_client`], but declares its requests as background work, which yields to applications.
 pub(crate) async fn background_client(global: &Global, route: Route) -> Result<Client, Failure> {
     connect_for_bulk(global, route, Client::builder().background(true)).await
+}
+
+/// Like [`background_client`], but each read and write needs a majority of the key's primaries. The members of a
+/// cut-off zone can form a sloppy quorum, and ring routing sends them a share of the keys. A command would then act on
+/// stale values, or leave writes there that undo a later command once the zone reconnects.
+pub(crate) async fn bulk_write_client(global: &Global, route: Route) -> Result<Client, Failure> {
+    let client = background_client(global, route).await?;
+    Ok(client.with_quorums(Quorums {
+        pr: Some(Replicas::Quorum),
+        pw: Some(Replicas::Quorum),
+        ..Quorums::default()
+    }))
 }
 
 /// Like [`bulk_client`], but the client follows its endpoints to another cluster, as an application does.

@@ -152,7 +152,7 @@ impl BucketCounts {
 
 pub(super) async fn drop(global: &Global, options: &BucketDrop, output: Output) -> Result<ExitCode, Failure> {
     let admin = Admin::connect_any(global).await?;
-    let client = connect::background_client(global, Route::Ring)
+    let client = connect::bulk_write_client(global, Route::Ring)
         .await?
         .with_bucket(&options.name);
     let before = count(&admin, &options.name, output).await?;

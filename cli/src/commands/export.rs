@@ -1,5 +1,7 @@
 //! The `export` command, which writes all records of a bucket to a file.
 
+mod read;
+
 mod target;
 
 use std::{
@@ -12,13 +14,13 @@ use dynamo_client::{Client, Error, Found, ListOptions};
 use futures::StreamExt as _;
 use serde_json::json;
 
-use self::target::{Target, is_stdout};
+use self::{
+    read::read_from_primaries,
+    target::{Target, is_stdout},
+};
 use crate::{
     cli::{Export, Global, RecordFormat},
-    commands::{
-        contents, import::format_of, interrupted, policies, sloppy_quorum::read_from_primaries,
-        throttle::Throttle,
-    },
+    commands::{contents, import::format_of, interrupted, policies, throttle::Throttle},
     connect,
     failure::Failure,
     formats::{

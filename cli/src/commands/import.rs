@@ -54,7 +54,7 @@ use self::{
     store::{Loader, Mode},
     tally::{Tally, describe_position},
 };
-use super::{progress::Progress, sloppy_quorum::SloppyWrites, status, throttle::Throttle};
+use super::{progress::Progress, status, throttle::Throttle};
 use crate::{
     cli::{Global, Import},
     connect::{self, Admin},
@@ -72,7 +72,7 @@ pub(crate) async fn run(global: &Global, import: &Import, output: Output) -> Res
     let client = if import.dry_run {
         None
     } else {
-        Some(connect::background_client(global, import.route).await?)
+        Some(connect::bulk_write_client(global, import.route).await?)
     };
     let options = import.clone();
     let (prepared, mut tally) = spawn_blocking(move || prepare(&options, output))
@@ -185,8 +185,7 @@ async fn write(
         (false, false) => Mode::Keep,
     };
     let throttle = Throttle::new(import.concurrency, import.give_up_after);
-    let sloppy_writes = SloppyWrites::default();
-    let mut loader = Loader::new(client, mode, throttle, &on_retry, &sloppy_writes);
+    let mut loader = Loader::new(client, mode, throttle, &on_retry);
     loader.conversion_failures = Some(conversion_failures);
     loader.region_check = (!import.skip_region_check).then_some(global);
     let stored = incoming.map(|batch| {
@@ -218,7 +217,6 @@ async fn write(
         }
     }
     drop(stored);
-    progress.suspend(|output| sloppy_writes.warn(output));
     let result = match reader.await {
         Ok(result) => result.map_err(|error| sort_failed(&error)),
         Err(error) => Err(reader_failed(&error)),

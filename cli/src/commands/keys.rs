@@ -15,7 +15,6 @@ use serde_json::{Map, Value, json};
 use super::{
     kv,
     prompt::{can_prompt, confirm},
-    sloppy_quorum::SloppyWrites,
     throttle::Throttle,
 };
 use crate::{
@@ -89,7 +88,7 @@ pub(super) async fn delete(
     options: &Delete,
     output: Output,
 ) -> Result<ExitCode, Failure> {
-    let client = connect::background_client(global, Route::Ring).await?;
+    let client = connect::bulk_write_client(global, Route::Ring).await?;
     let selection = describe_selection(&client, prefix);
     let quorum = kv::options(&options.quorum);
     let deleted = remove(&client, prefix, &selection, options.yes, &quorum, output).await?;
@@ -240,10 +239,9 @@ async fn delete_keys(
         let reason = Failure::client("the cluster cannot delete all keys now", error);
         bar.suspend(|| output.note(&format!("{}; retrying at a lower rate", reason.line())));
     };
-    let sloppy_writes = SloppyWrites::default();
     let deletes = keys.map_ok(|key| {
         let key: PendingDelete = key.into();
-        let (throttle, on_retry, sloppy_writes) = (&throttle, &on_retry, &sloppy_writes);
+        let (throttle, on_retry) = (&throttle, &on_retry);
         async move {
             let delete = async |keys: Vec<PendingDelete>| {
                 let PendingDelete { key, context } = &keys[0];
@@ -251,13 +249,13 @@ async fn delete_keys(
                 vec![client.delete_with(key, context, quorum).await]
             };
             let deleted = throttle.retry(std::slice::from_ref(&key), on_retry, delete).await;
-            for result in deleted {
-                let written = result.map_err(|error| {
-                    Failure::client(format!("cannot delete {:?}", values::show(&key.key)), &error)
-                })?;
-                sloppy_writes.record(&written.info);
+            match deleted.into_iter().next() {
+                Some(Err(error)) => Err(Failure::client(
+                    format!("cannot delete {:?}", values::show(&key.key)),
+                    &error,
+                )),
+                _ => Ok(()),
             }
-            Ok(())
         }
     });
     let mut deletes = Box::pin(deletes.try_buffer_unordered(DELETE_CONCURRENCY as usize));
@@ -272,6 +270,5 @@ async fn delete_keys(
         bar.set_position(count);
     }
     bar.finish_and_clear();
-    sloppy_writes.warn(output);
     Ok(count)
 }

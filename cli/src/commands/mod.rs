@@ -69,8 +69,6 @@ mod export;
 
 mod majority;
 
-mod sloppy_quorum;
-
 mod policies;
 
 mod keys;

@@ -1,10 +1,13 @@
 //! Bucket policies and bulk commands while members are cut off from their peers.
 
+use std::process::Stdio;
+
 use dynamo_test_support::until;
+use tokio::io::{AsyncBufReadExt as _, BufReader};
 
 use crate::{
     admin,
-    rings::{ctl, ring},
+    rings::{ctl, ring, ring_command},
     runner::run_admin,
 };
 
@@ -95,35 +98,24 @@ async fn imports_and_restores_write_nothing_through_an_isolated_zone() {
     assert!(!list().await.text().contains("copy"));
 }
 
+/// The two members of the remaining zone would acknowledge the deletes, and the listing of this bucket needs no more.
 #[tokio::test]
-async fn bulk_writes_warn_about_a_sloppy_quorum() {
-    let mut ring = ring(4, 4, 3, 8).await;
-    let directory = tempfile::tempdir().unwrap();
-    let path = directory.path().join("views.csv");
-    let rows: Vec<_> = (0..20).map(|key| format!("key-{key},1\n")).collect();
-    std::fs::write(&path, format!("key,value\n{}", rows.concat())).unwrap();
-    for conflict in ["lww", "counter"] {
-        let set = ["bucket", "set", conflict, "--conflict", conflict, "--w", "3"];
-        ctl(&ring, &set).await.success();
+async fn bulk_delete_needs_a_majority_of_the_primaries() {
+    let mut ring = ring(6, 3, 3, 8).await;
+    for line in ["bucket set carts --r 1 --w 3", "-b carts put cart 1"] {
+        ctl(&ring, &line.split(' ').collect::<Vec<_>>()).await.success();
     }
-    for is_sloppy in [false, true] {
-        if is_sloppy {
-            ring.kill("node-4").await.unwrap();
-        }
-        for bucket in ["lww", "counter"] {
-            for command in [
-                ["import", path.to_str().unwrap(), "--overwrite"],
-                ["delete", "--prefix=key", "--yes"],
-            ] {
-                let output = ctl(&ring, &[&["-b", bucket], &command[..]].concat())
-                    .await
-                    .success();
-                assert_eq!(
-                    output.stderr.contains("reads can miss them"),
-                    is_sloppy,
-                    "{output}"
-                );
-            }
-        }
+    for node in ["node-2", "node-3", "node-5", "node-6"] {
+        ring.kill(node).await.unwrap();
+    }
+    let delete = ["-b", "carts", "delete", "--prefix=cart", "--yes", "--w", "2"];
+    let mut command = ring_command(&ring);
+    command.args(delete).args(["--timeout", "1s"]);
+    let mut child = command.stderr(Stdio::piped()).kill_on_drop(true).spawn().unwrap();
+    let mut lines = BufReader::new(child.stderr.take().unwrap()).lines();
+    let mut stderr = String::new();
+    while !stderr.contains("the cluster cannot delete all keys now") {
+        let line = lines.next_line().await.unwrap();
+        stderr += &line.unwrap_or_else(|| panic!("the command ended without a retry: {stderr}"));
     }
 }

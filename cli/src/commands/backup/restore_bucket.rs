@@ -40,7 +40,6 @@ use crate::{
             store::{Loader, Mode, Outcome},
         },
         region::unreplicated,
-        sloppy_quorum::SloppyWrites,
         throttle::Throttle,
     },
     connect::{self, Port},
@@ -232,7 +231,7 @@ pub(super) async fn restore_bucket(
             retry_timeout.as_secs()
         ));
     };
-    let client = connect::background_client(global, Route::Ring)
+    let client = connect::bulk_write_client(global, Route::Ring)
         .await?
         .with_bucket(into);
     let has_ttl_removal =
@@ -242,10 +241,9 @@ pub(super) async fn restore_bucket(
     } else {
         Mode::Create
     };
-    let sloppy_writes = SloppyWrites::default();
     let loader = |client| {
         let throttle = Throttle::new(CONCURRENCY, options.give_up_after);
-        Loader::new(client, mode, throttle, &on_retry, &sloppy_writes)
+        Loader::new(client, mode, throttle, &on_retry)
     };
     let restorer = BucketRestorer {
         removable_expiry_loader: loader(client.with_removable_expiries()),
@@ -258,7 +256,6 @@ pub(super) async fn restore_bucket(
         predates_ttl_removal: false.into(),
     };
     let total = Box::pin(restorer.all_slices(source, cluster.as_ref(), output)).await?;
-    sloppy_writes.warn(output);
     if total.is_empty() {
         missing.explain(&source.backup)?;
     }

@@ -42,9 +42,8 @@ impl Loader<'_> {
         };
         let results = self.throttle.retry(&deletes, self.on_retry, send).await;
         for ((index, key, _), result) in deletes.iter().zip(results) {
-            match result {
-                Ok(written) => self.sloppy_writes.record(&written.info),
-                Err(error) => outcomes[*index] = failed_to("delete", key, &error),
+            if let Err(error) = result {
+                outcomes[*index] = failed_to("delete", key, &error);
             }
         }
     }

@@ -5,7 +5,7 @@
 
 use std::time::Duration;
 
-use dynamo_client::{Conflict, Error, ReadOptions, Replicas, Typed};
+use dynamo_client::{Conflict, Error, Typed};
 use tokio::sync::OnceCell;
 
 use super::store::{Loader, is_denied};
@@ -32,14 +32,10 @@ impl Loader<'_> {
     }
 
     async fn read_from_majority(&self) -> Result<(), Failure> {
-        let options = ReadOptions {
-            pr: Some(Replicas::Quorum),
-            ..ReadOptions::default()
-        };
         let read = async |_| {
             let mut result = Ok(());
             for key in 0..PROBE_KEYS {
-                result = self.client.find_with([0, key], &options).await.map(drop);
+                result = self.client.find([0, key]).await.map(drop);
                 if !matches!(&result, Err(error) if error.reason() == "QUORUM_NOT_MET") {
                     break;
                 }

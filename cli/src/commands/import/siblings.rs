@@ -51,9 +51,8 @@ impl Loader<'_> {
         let write = async |entries| self.client.batch_put_until(entries, &options).await;
         let results = self.throttle.retry(&entries, self.on_retry, write).await;
         for ((first, _), result) in keys.iter().zip(results) {
-            match result {
-                Ok(written) => self.sloppy_writes.record(&written.info),
-                Err(error) => outcomes[first.index] = failed(first.key, &error),
+            if let Err(error) = result {
+                outcomes[first.index] = failed(first.key, &error);
             }
         }
     }

@@ -7,7 +7,9 @@ use std::{
 };
 
 use bytes::Bytes;
-use dynamo_client::{Client, Context, Error, Found, MapUpdate, OpId, PutEntry, Typed, WriteOptions, Written};
+use dynamo_client::{
+    Client, Context, Error, Found, MapUpdate, OpId, PutEntry, ReadOptions, Typed, WriteOptions,
+};
 use dynamo_core::crdt::{DataType, LeafType};
 use futures::{StreamExt as _, stream};
 use sha2::{Digest as _, Sha256};
@@ -29,7 +31,6 @@ use crate::{
     cli::Global,
     commands::{
         region::unreplicated,
-        sloppy_quorum::{SloppyWrites, read_from_primaries},
         throttle::{Throttle, is_transient},
     },
     failure::{Failure, is_awaiting_region_link},
@@ -102,7 +103,6 @@ pub(in crate::commands) struct Loader<'a> {
     /// Notifies the user that the cluster is overloaded or unavailable, and how long the import keeps
     /// retrying.
     pub(super) on_retry: &'a dyn Fn(&Error, Duration),
-    pub(super) sloppy_writes: &'a SloppyWrites,
     /// Whether the bucket has a default TTL, in which case importing a value again must restart its TTL.
     /// Determined by reading back the first stored record.
     has_default_ttl: OnceCell<bool>,
@@ -139,14 +139,12 @@ impl<'a> Loader<'a> {
         mode: Mode,
         throttle: Throttle,
         on_retry: &'a dyn Fn(&Error, Duration),
-        sloppy_writes: &'a SloppyWrites,
     ) -> Self {
         Self {
             client,
             mode,
             throttle,
             on_retry,
-            sloppy_writes,
             has_default_ttl: OnceCell::new(),
             policy: PolicyFacts::default(),
             conversion_failures: None,
@@ -354,7 +352,8 @@ impl<'a> Loader<'a> {
     /// Reads keys with retries. If a key holds a CRDT value, its result includes the expiry in Unix
     /// milliseconds.
     pub(super) async fn read_until(&self, keys: &[&Bytes]) -> Vec<Result<(Found, Option<u64>), Error>> {
-        let read = async |keys: Vec<&Bytes>| read_from_primaries(&self.client, &keys).await;
+        let options = ReadOptions::default();
+        let read = async |keys: Vec<&Bytes>| self.client.batch_get_until(keys, &options).await;
         self.throttle.retry(keys, self.on_retry, read).await
     }
 
@@ -441,10 +440,9 @@ impl<'a> Loader<'a> {
                     .await
             };
             let written = self.throttle.retry(&entries, self.on_retry, write).await;
-            let record = |written: Written| self.sloppy_writes.record(&written.info);
             results.extend(
                 sent.into_iter()
-                    .zip(written.into_iter().map(|written| written.map(record))),
+                    .zip(written.into_iter().map(|written| written.map(drop))),
             );
         }
         for (put, result) in results {

@@ -271,9 +271,7 @@ impl ValueWriter<'_> {
         };
         let attempt = async |_| vec![send(update.clone(), step.clone(), is_map).await];
         let mut results = loader.throttle.retry(&[()], loader.on_retry, attempt).await;
-        let updated = results.remove(0)?;
-        loader.sloppy_writes.record(&updated.info);
-        Ok(updated.context)
+        Ok(results.remove(0)?.context)
     }
 
     fn reject_unfinished(&self, reason: &str) -> Outcome {

@@ -1,11 +1,7 @@
-//! The handling of sloppy quorums in bulk commands. The members of a cut-off zone can form such a quorum among
-//! themselves, and a client that routes by the ring sends them a share of the keys.
-
-use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
+//! Reads the values of an export without relying on a sloppy quorum, which the members of a cut-off zone can form
+//! among themselves. An export needs no more primaries than its listing, so that it can still rescue a bucket.
 
 use dynamo_client::{Client, Error, Found, Info, ReadOptions, Replicas};
-
-use crate::output::Output;
 
 /// Reads `keys` from enough primaries to see the acknowledged writes, or fails for them. If a key holds a CRDT
 /// value, its result includes the expiry in Unix milliseconds.
@@ -44,27 +40,6 @@ fn unmet_primary_quorum(info: &Info) -> Option<u32> {
     let [n, _, w, ..] = info.quorum;
     let required = (n.saturating_sub(w) + 1).min(n / 2 + 1);
     (info.acks.saturating_sub(info.fallbacks_counted) < required).then_some(required)
-}
-
-/// The number of writes that needed a fallback node for their quorum.
-#[derive(Debug, Default)]
-pub(super) struct SloppyWrites(AtomicU64);
-
-impl SloppyWrites {
-    pub(super) fn record(&self, info: &Info) {
-        self.0.fetch_add(u64::from(info.fallbacks_counted > 0), Relaxed);
-    }
-
-    /// Prints a warning if there are any such writes.
-    pub(super) fn warn(&self, output: Output) {
-        let count = self.0.load(Relaxed);
-        if count > 0 {
-            output.note(&format!(
-                "warning: fallback nodes acknowledged {count} writes in place of primaries, so reads can miss them \
-                 until their hints are delivered; `dynamoctl status --all` shows the pending hints"
-            ));
-        }
-    }
 }
 
 #[cfg(test)]
