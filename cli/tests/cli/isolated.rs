@@ -7,7 +7,7 @@ use tokio::io::{AsyncBufReadExt as _, BufReader};
 
 use crate::{
     admin,
-    rings::{ctl, ring, ring_command},
+    rings::{ctl, ring, ring_command, ring_with},
     runner::run_admin,
 };
 
@@ -98,13 +98,14 @@ async fn imports_and_restores_write_nothing_through_an_isolated_zone() {
     assert!(!list().await.text().contains("copy"));
 }
 
-/// The two members of the remaining zone would acknowledge the deletes, and the listing of this bucket needs no more.
+/// The two members of the remaining zone would acknowledge the deletes, and with W = 3 the listing needs no others.
 #[tokio::test]
 async fn bulk_delete_needs_a_majority_of_the_primaries() {
-    let mut ring = ring(6, 3, 3, 8).await;
-    for line in ["bucket set carts --r 1 --w 3", "-b carts put cart 1"] {
-        ctl(&ring, &line.split(' ').collect::<Vec<_>>()).await.success();
-    }
+    let mut ring = ring_with(6, 3, 3, 8, |settings| {
+        (settings.read_quorum, settings.write_quorum) = (Some(1), Some(3));
+    })
+    .await;
+    ctl(&ring, &["-b", "carts", "put", "cart", "1"]).await.success();
     for node in ["node-2", "node-3", "node-5", "node-6"] {
         ring.kill(node).await.unwrap();
     }
