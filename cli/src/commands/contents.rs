@@ -11,7 +11,7 @@ use serde_json::json;
 use tokio::time::{Instant, sleep};
 use tonic::{Code, Request};
 
-use super::keys;
+use super::{keys, policies};
 use crate::{
     cli::{Global, Route, admin::BucketDrop},
     connect::{self, Admin},
@@ -151,7 +151,7 @@ impl BucketCounts {
 }
 
 pub(super) async fn drop(global: &Global, options: &BucketDrop, output: Output) -> Result<ExitCode, Failure> {
-    let admin = Admin::connect_any(global).await?;
+    let (admin, _) = policies::list(global).await?;
     let client = connect::bulk_write_client(global, Route::Ring)
         .await?
         .with_bucket(&options.name);

@@ -2,7 +2,10 @@
 
 use dynamo_proto::admin::{ListBucketsRequest, ListBucketsResponse, admin_client::AdminClient};
 
-use super::majority::{self, Candidates};
+use super::{
+    fan_out,
+    majority::{self, Candidates},
+};
 use crate::{cli::Global, connect::Admin, failure::Failure};
 
 const ATTEMPTED: &str = "cannot list the buckets";
@@ -34,6 +37,29 @@ pub(super) async fn list_current(global: &Global) -> Result<(Admin, ListBucketsR
             .hint("pass the address of another member with --admin, or repair the network"));
     }
     Ok((admin, listing))
+}
+
+/// Fails if a policy that was set through `admin` has missed most of that member's peers. A member needs some seconds
+/// to detect that it is isolated, so [`list_current`] can still select it.
+pub(super) async fn require_propagation(admin: &Admin, unreached: &[String]) -> Result<(), Failure> {
+    if unreached.is_empty() {
+        return Ok(());
+    }
+    let peers = match fan_out::peers(admin).await {
+        // A tenant may not list the members.
+        Err(failure) if failure.is_denied() => return Ok(()),
+        listed => listed?.peers,
+    };
+    if 2 * unreached.len() < peers.iter().filter(|peer| peer.member).count() {
+        return Ok(());
+    }
+    let cause = format!(
+        "the member at {} cannot reach most of its peers: {}",
+        admin.address,
+        unreached.join(", ")
+    );
+    Err(Failure::new("cannot distribute the bucket's policy", cause)
+        .hint("run the command again, which then prefers a connected member"))
 }
 
 /// Returns the reason why the listing of an isolated member is unreliable.

@@ -2,6 +2,7 @@
 
 use std::process::Stdio;
 
+use dynamo_local::LocalRing;
 use dynamo_test_support::until;
 use tokio::io::{AsyncBufReadExt as _, BufReader};
 
@@ -119,4 +120,30 @@ async fn bulk_delete_needs_a_majority_of_the_primaries() {
         let line = lines.next_line().await.unwrap();
         stderr += &line.unwrap_or_else(|| panic!("the command ended without a retry: {stderr}"));
     }
+}
+
+#[tokio::test]
+async fn restore_stops_if_its_member_has_just_become_isolated() {
+    let mut ring = ring(3, 3, 3, 8).await;
+    let directory = tempfile::tempdir().unwrap();
+    let path = directory.path().display();
+    for line in [
+        "bucket set views --conflict counter",
+        "-b views update counter home",
+        &format!("backup create {path}"),
+    ] {
+        ctl(&ring, &line.split(' ').collect::<Vec<_>>()).await.success();
+    }
+    let restore = async |ring: &LocalRing, into: &str| {
+        let line = format!("backup restore {path}/1 --only views --into {into} --give-up-after 10s");
+        ctl(ring, &line.split(' ').collect::<Vec<_>>()).await
+    };
+    ring.kill("node-3").await.unwrap();
+    restore(&ring, "first").await.success();
+    ring.kill("node-2").await.unwrap();
+    let output = restore(&ring, "second").await;
+    assert!(
+        output.code == 1 && output.stderr.contains("cannot reach most of its peers"),
+        "{output}"
+    );
 }

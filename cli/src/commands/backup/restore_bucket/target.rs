@@ -8,7 +8,7 @@ use dynamo_core::{
     bucket::{Conflict, TTL_REMOVED_MS_MAX},
     mutant,
 };
-use dynamo_proto::admin::{Bucket as Policy, BucketLimits, SetBucketRequest, bucket};
+use dynamo_proto::admin::{Bucket as Policy, BucketLimits, SetBucketRequest, SetBucketResponse, bucket};
 
 use crate::{
     cli::Global,
@@ -83,7 +83,8 @@ impl Target {
         let is_new = lacks_policy && is_unused(&admin, into, output).await?;
         mutant!("RestoreSetsPolicy", let is_new = lacks_policy);
         if is_new {
-            create_policy(&admin, backup_policy.clone(), has_limits, output).await?;
+            let created = create_policy(&admin, backup_policy.clone(), has_limits, output).await?;
+            policies::require_propagation(&admin, &created.unreached).await?;
             output.note(&format!(
                 "bucket {into:?} now has the backed-up policy of {bucket:?}"
             ));
@@ -136,7 +137,7 @@ impl Target {
             if provisional.requests_per_second > 0 {
                 limits.requests_per_second = provisional.requests_per_second;
             }
-            current = set_bucket(&admin, policy, Some(&limits)).await?;
+            current = set_bucket(&admin, policy, Some(&limits)).await?.limits;
         }
         if current != self.limits {
             let show = |limit: u64, unit: &str| match limit {
@@ -159,40 +160,40 @@ async fn create_policy(
     mut policy: Policy,
     has_limits: bool,
     output: Output,
-) -> Result<(), Failure> {
+) -> Result<SetBucketResponse, Failure> {
     let limits = has_limits.then(|| BucketLimits {
         storage_bytes: PROVISIONAL_QUOTA_BYTES,
         ..BucketLimits::default()
     });
     let create = async |policy: &Policy| set_bucket(admin, policy, limits.as_ref()).await;
-    let Err(failure) = create(&policy).await else {
-        return Ok(());
+    let failure = match create(&policy).await {
+        Ok(created) => return Ok(created),
+        Err(failure) => failure,
     };
     if failure.is_older_release() || (policy.replicas, policy.read_quorum, policy.write_quorum) == (0, 0, 0) {
         return Err(failure);
     }
     // N, R and W may come from a larger cluster, so retry with the defaults.
     (policy.replicas, policy.read_quorum, policy.write_quorum) = (0, 0, 0);
-    create(&policy).await?;
+    let created = create(&policy).await?;
     output.note(&format!(
         "bucket {:?} uses this cluster's default N, R and W: {}",
         policy.name,
         failure.line()
     ));
-    Ok(())
+    Ok(created)
 }
 
-/// Sets a policy, and returns the limits in effect.
 async fn set_bucket(
     admin: &Admin,
     policy: &Policy,
     limits: Option<&BucketLimits>,
-) -> Result<Option<BucketLimits>, Failure> {
+) -> Result<SetBucketResponse, Failure> {
     let request = SetBucketRequest {
         bucket: Some(policy.clone()),
         limits: limits.cloned(),
     };
-    Ok(buckets::set_if_unchanged(admin, request).await?.limits)
+    buckets::set_if_unchanged(admin, request).await
 }
 
 /// Returns true if the bucket has neither keys nor tombstones.
