@@ -31,6 +31,7 @@ impl Loader<'_> {
         self.policy.version_check.get_or_init(read).await.clone()
     }
 
+    /// Relies on the default quorums of [`bulk_write_client`](crate::connect::bulk_write_client).
     async fn read_from_majority(&self) -> Result<(), Failure> {
         let read = async |_| {
             let mut result = Ok(());
