@@ -10,7 +10,7 @@ use crate::version::Revision;
 /// A ballot that is preempted within this time after it was taken indicates a competing coordinator.
 const CONTENTION_MS: u64 = 1000;
 /// The upper bound of the random pause after repeated preemptions. It starts at 1/32 of this, and doubles.
-const BACKOFF_MS: u64 = 128;
+pub(super) const BACKOFF_MS: u64 = 128;
 /// The resolution with which a ballot remembers the times of its proposals.
 const CHECKPOINT_MS: u64 = 2000;
 

@@ -1,7 +1,7 @@
 //! Decides whether a conditional operation runs another [round](super::Round), or tries another coordinator,
 //! after a failed round.
 
-use super::RoundFailure;
+use super::{RoundFailure, ballots::BACKOFF_MS};
 use crate::{
     coordinator::{Attempts, Candidate, FailedReplica, FailureKind, WriteState},
     retry::Attempt,
@@ -9,6 +9,9 @@ use crate::{
 
 /// The pause before another round while the coordinator and a replica use different rings.
 pub const RING_PAUSE_MS: u64 = 20;
+/// The longest round that a competing coordinator is likely to finish during the backoff of
+/// [`Ballots`](super::Ballots).
+const FAST_ROUND_MS: u64 = BACKOFF_MS / 4;
 
 /// The retry policy of one conditional operation at one coordinator.
 #[derive(Debug, Clone, Copy)]
@@ -16,6 +19,8 @@ pub struct RoundRetries {
     attempts: Attempts,
     /// True once a round has lacked a quorum. The next round without a quorum ends the operation.
     has_missed_quorum: bool,
+    preemptions: u32,
+    longest_preempted_round_ms: u64,
 }
 
 /// The step that follows a failed round.
@@ -40,6 +45,8 @@ impl RoundRetries {
         Self {
             attempts: Attempts::new(received),
             has_missed_quorum: false,
+            preemptions: 0,
+            longest_preempted_round_ms: 0,
         }
     }
 
@@ -81,6 +88,24 @@ impl RoundRetries {
                 AfterRound::Retry
             }
         }
+    }
+
+    /// Records that a round was preempted after `round_ms`. Returns the milliseconds to wait before the next round,
+    /// if the rounds are slow, as with a large record.
+    ///
+    /// The pause must outlast the competitor's round, or the two coordinators preempt each other until the deadline
+    /// (a livelock). Unlike the backoff of the partition, it delays no operation beyond this one's deadline.
+    pub fn backoff_ms(&mut self, round_ms: u64, remaining_ms: u64, random: u64) -> Option<u64> {
+        self.preemptions += 1;
+        self.longest_preempted_round_ms = self.longest_preempted_round_ms.max(round_ms);
+        let longest_ms = self.longest_preempted_round_ms;
+        // The first preemption is normal for a node that takes over with an outdated round.
+        (self.preemptions > 1 && longest_ms > FAST_ROUND_MS).then(|| {
+            let jitter_max_ms = longest_ms.saturating_mul(2u64.saturating_pow(self.preemptions - 1));
+            longest_ms
+                .saturating_add(random % jitter_max_ms)
+                .min(remaining_ms / 2)
+        })
     }
 }
 
@@ -137,6 +162,26 @@ mod tests {
             |failed| RoundRetries::new(Attempt::First).on_round_failed(RoundFailure::Recovering(failed), 100);
         assert_eq!(after(suspect.clone()), AfterRound::Recovering(suspect));
         assert_eq!(after(stale), AfterRound::UpdateRing);
+    }
+
+    #[test]
+    fn backoff_outlasts_the_longest_slow_round_and_leaves_time_for_another() {
+        let mut retries = RoundRetries::new(Attempt::First);
+        for (round_ms, remaining_ms, random, expected) in [
+            (300, 10_000, 0, None),
+            (2, 10_000, 600, Some(300)),
+            (2, 10_000, 1199, Some(1499)),
+            (900, 1000, 0, Some(500)),
+        ] {
+            assert_eq!(retries.backoff_ms(round_ms, remaining_ms, random), expected);
+        }
+
+        let mut fast = RoundRetries::new(Attempt::First);
+        assert!((0..100).all(|_| fast.backoff_ms(FAST_ROUND_MS, 10_000, 7).is_none()));
+        assert_eq!(
+            fast.backoff_ms(FAST_ROUND_MS + 1, 10_000, 7),
+            Some(FAST_ROUND_MS + 8)
+        );
     }
 
     #[test]

@@ -47,6 +47,8 @@ pub(super) async fn run_rounds(
         origin,
         deadline,
         started: Instant::now(),
+        round_started: Instant::now(),
+        backoff_ms: None,
         retries: RoundRetries::new(attempt),
     };
     let _key_lock = coordinator.key_locks.acquire(&checked.key, deadline).await?;
@@ -72,16 +74,23 @@ struct RunningOperation<'a> {
     origin: Origin,
     deadline: Deadline,
     started: Instant,
+    round_started: Instant,
+    /// The pause before the next round. A failed round is dropped first, so that its requests continue.
+    backoff_ms: Option<u64>,
     retries: RoundRetries,
 }
 
 impl<'a> RunningOperation<'a> {
     /// Runs one round. Returns `None` if the operation must start over.
     async fn run_round(&mut self) -> Result<Option<ConditionalReply>, Failure> {
+        if let Some(backoff_ms) = self.backoff_ms.take() {
+            sleep(Duration::from_millis(backoff_ms)).await;
+        }
         let (coordinator, checked) = (self.coordinator, self.checked);
         let (replica, key, policy) = (&coordinator.replica, &checked.key, &checked.policy);
         let partition = *replica.rings_for_read()?.partition_range_of(key).start();
         let ballot = self.acquire_ballot(partition).await?;
+        self.round_started = Instant::now();
         let (operation, rings) = coordinator
             .cluster
             .rings
@@ -272,6 +281,9 @@ impl<'a> RunningOperation<'a> {
         ballot: Ballot,
         failure: RoundFailure,
     ) -> Result<(), Failure> {
+        let round_ms = self.round_started.elapsed().as_millis() as u64;
+        let key_hash = self.checked.key.hash();
+        tracing::debug!(%key_hash, ballot.round, round_ms, ?failure, "conditional round failed");
         let mut patience = self.deadline.remaining();
         if self.origin == Origin::Peer {
             // A node whose disk hangs cannot adopt a new ring, so the sender needs time for another coordinator.
@@ -284,6 +296,8 @@ impl<'a> RunningOperation<'a> {
                 let (now_ms, random) = (clock::monotonic_ms(), clock::random_u64());
                 let mut ballots = self.coordinator.conditional.ballots.lock();
                 ballots.on_preempted(partition, ballot, round, now_ms, random);
+                let remaining_ms = self.deadline.remaining().as_millis() as u64;
+                self.backoff_ms = self.retries.backoff_ms(round_ms, remaining_ms, random);
             }
             AfterRound::UpdateRing => {
                 self.coordinator.cluster.wakeups.trigger_gossip();

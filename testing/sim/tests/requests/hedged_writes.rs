@@ -23,6 +23,8 @@ const HEDGE_AFTER_MS: u32 = 20;
 struct Stream {
     requests: mpsc::UnboundedSender<v1::Requests>,
     responses: Streaming<v1::Responses>,
+    /// The timeout of each request, or 0 for the node's default.
+    timeout_ms: u32,
 }
 
 impl Stream {
@@ -33,7 +35,11 @@ impl Stream {
             .serve(UnboundedReceiverStream::new(receiver))
             .await;
         let responses = call.unwrap().into_inner();
-        let mut stream = Self { requests, responses };
+        let mut stream = Self {
+            requests,
+            responses,
+            timeout_ms: 0,
+        };
         let handshake = Request::GetRing(v1::GetRingRequest::default());
         let response = stream.call(handshake, host::now_ms()).await;
         assert!(matches!(response, Response::GetRing(ring) if ring.member_id == id(node)));
@@ -46,6 +52,7 @@ impl Stream {
             request: Some(request),
             sent_at_ms,
             hedge_after_ms: HEDGE_AFTER_MS,
+            timeout_ms: self.timeout_ms,
             ..v1::Request::default()
         }];
         self.requests.send(v1::Requests { requests }).unwrap();
@@ -260,6 +267,39 @@ fn conditional_write_of_a_routing_client_takes_over_from_a_frozen_primary_quickl
         ));
         let elapsed_ms = host::now_ms() - sent_at_ms;
         assert!(elapsed_ms <= 70, "{elapsed_ms}");
+    });
+}
+
+/// Each proposal takes 600 ms to send, so the hedge's node takes over from a coordinator that is still running.
+#[test]
+fn hedged_conditional_write_of_a_large_record_does_not_livelock() {
+    check(Conflict::Siblings, async |cluster| {
+        let key = cluster.find_key(|primaries| primaries[..2] == [0, 1]).await;
+        for _ in 0..6 {
+            let sibling = put(&key, &"x".repeat(1_000_000), 3);
+            cluster.kv(0).put(sibling).await.unwrap();
+        }
+        let all_siblings = v1::GetRequest {
+            reply_bytes_max: 8 << 20,
+            ..get(&key)
+        };
+        let mut client = cluster.kv(0).max_decoding_message_size(8 << 20);
+        let context = client.get(all_siblings).await.unwrap().into_inner().context;
+        let (first, hedge) = (Stream::open(cluster, 0).await, Stream::open(cluster, 1).await);
+        for node in 0..3 {
+            add_link_fault(id(node), id((node + 1) % 3), LinkFault::Narrow(10_000_000));
+        }
+        let send_after = async |mut stream: Stream, age_ms: u32| {
+            sleep(Duration::from_millis(age_ms.into())).await;
+            let request = put_if(v1::PutRequest {
+                context: context.clone(),
+                ..attempt(&key, age_ms)
+            });
+            stream.timeout_ms = 10_000;
+            is_written(&stream.call(request, host::now_ms()).await)
+        };
+        let results = tokio::join!(send_after(first, 0), send_after(hedge, HEDGE_AFTER_MS));
+        assert_eq!(results, (true, true));
     });
 }
 
