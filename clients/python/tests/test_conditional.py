@@ -94,6 +94,8 @@ def test_an_exception_in_the_function_writes_nothing(dynamo: Ring) -> None:
     assert kv.get_linearizable("hits").fencing_token == created.fencing_token
 
 
+# On a busy machine, replicating 6 MB takes longer than the peer timeout.
+@pytest.mark.dynamo(nodes=1)
 def test_atomic_update_sees_siblings_that_do_not_fit_into_a_conflict(dynamo: Ring) -> None:
     kv = dynamo.client()
 

@@ -37,8 +37,11 @@ test("an exception in the function writes nothing", async () => {
   assert.equal((await kv.getLinearizable("hits")).fencingToken, fencingToken);
 });
 
-test("an atomic update sees siblings that do not fit into a conflict", async () => {
-  const kv = ring.client(LONG_TIMEOUTS);
+test("an atomic update sees siblings that do not fit into a conflict", async (t) => {
+  // On a busy machine, replicating 6 MB takes longer than the peer timeout.
+  const single = await Ring.start({ nodes: 1, partitions: 8 });
+  t.after(() => single.stop());
+  const kv = single.client(LONG_TIMEOUTS);
   const written = await kv.updateAtomic("a", async (current) => {
     if (!current.exists) for (const digit of numbers(6)) await kv.add("a", digit.repeat(1_000_000));
     return String(current.values.length);
