@@ -204,7 +204,7 @@ pub(crate) struct WriteQuorum {
 ///
 /// Deletes the values that the key has now, or those that --context covers. A concurrent write survives.
 /// With --prefix or --all, the command counts the keys, shows a sample, and asks for confirmation before
-/// deleting.
+/// deleting. --pw then defaults to a majority.
 ///
 /// With --if-unchanged, only one of several concurrent deletes succeeds, with the guarantees of a conditional
 /// put. The others exit with code 4 and show the current values.

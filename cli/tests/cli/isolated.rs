@@ -120,6 +120,7 @@ async fn bulk_delete_needs_a_majority_of_the_primaries() {
         let line = lines.next_line().await.unwrap();
         stderr += &line.unwrap_or_else(|| panic!("the command ended without a retry: {stderr}"));
     }
+    assert!(stderr.contains("the write needs pw = 2"), "{stderr}");
 }
 
 #[tokio::test]
