@@ -103,7 +103,7 @@ impl KeyLocks {
 /// Returns the failure of a request that has run out of time behind others for the same key.
 pub(super) fn timeout_failure(key: &DataKey) -> Failure {
     let message = format!(
-        "the request timed out waiting for earlier writes to the key with hash {}; nothing was written",
+        "the request timed out waiting for earlier writes to the key with hash {}; this attempt wrote nothing",
         key.hash()
     );
     Failure::new(Reason::WriteTimedOut, message).not_applied()

@@ -198,7 +198,7 @@ fn unknown_failure(key: &DataKey, cause: &str) -> Failure {
 fn busy_failure(key: &DataKey) -> Failure {
     Limit::HotKey.record();
     let message = format!(
-        "the update timed out waiting for earlier updates of the key with hash {}; nothing was written",
+        "the update timed out waiting for earlier updates of the key with hash {}; this attempt wrote nothing",
         key.hash()
     );
     Failure::new(Reason::Overloaded, message).not_applied()

@@ -100,8 +100,8 @@ pub(super) async fn to_coordinator(
     }
     Err(rejection.unwrap_or_else(|| {
         let message = format!(
-            "write failed and nothing was written: no node that may coordinate the key with hash {hash} can be \
-             reached; try again"
+            "write failed, because no node that may coordinate the key with hash {hash} can be reached; this \
+             attempt wrote nothing: try again"
         );
         Failure::new(Reason::QuorumNotMet, message).not_applied()
     }))
