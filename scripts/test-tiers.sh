@@ -10,7 +10,8 @@ QUICK_TESTS='
     | (binary(=operator) - test(/^simulated::(crash|events|faults|idle_load)::/))
     | (binary(=operator) & test(/^simulated::crash::scale_out_/))
     | (binary(=simulation) & test(/^(requests::|cluster::(conditional::|seeds::histories_))/) - test(/_random_/)
-        - test(/^requests::ageing::.*_regions$/) - test(/^requests::single_faults::.*(_of_six::|_replaced$)/))
+        - test(/^requests::ageing::.*_regions$/) - test(/^requests::single_faults::.*(_of_six::|_replaced$)/)
+        - test(/^requests::late_attempts::.*long_/))
     | (binary(=processes) & test(/^(quick_start::|released::|rings::(data_survives_|zone_crash_))/))'
 QUICK_TARGETS=(--lib --bins --test={compatible,generated,operator,power,processes,protocol,repository,simulation})
 DETERMINISTIC_TESTS='

@@ -93,9 +93,9 @@ impl RoundRetries {
     /// Records that a round was preempted after `round_ms`. Returns the milliseconds to wait before the next round,
     /// if the rounds are slow, as with a large record.
     ///
-    /// The pause must outlast the competitor's round, or the two coordinators preempt each other until the deadline
-    /// (a livelock). Unlike the backoff of the partition, it delays no operation beyond this one's deadline.
-    pub fn backoff_ms(&mut self, round_ms: u64, remaining_ms: u64, random: u64) -> Option<u64> {
+    /// The pause should outlast the competitor's round, or the two coordinators preempt each other until the deadline
+    /// (a livelock). It is at most half of `remaining_ms`, which leaves time for the next round.
+    pub fn on_round_preempted(&mut self, round_ms: u64, remaining_ms: u64, random: u64) -> Option<u64> {
         self.preemptions += 1;
         self.longest_preempted_round_ms = self.longest_preempted_round_ms.max(round_ms);
         let longest_ms = self.longest_preempted_round_ms;
@@ -173,13 +173,16 @@ mod tests {
             (2, 10_000, 1199, Some(1499)),
             (900, 1000, 0, Some(500)),
         ] {
-            assert_eq!(retries.backoff_ms(round_ms, remaining_ms, random), expected);
+            assert_eq!(
+                retries.on_round_preempted(round_ms, remaining_ms, random),
+                expected
+            );
         }
 
         let mut fast = RoundRetries::new(Attempt::First);
-        assert!((0..100).all(|_| fast.backoff_ms(FAST_ROUND_MS, 10_000, 7).is_none()));
+        assert!((0..100).all(|_| fast.on_round_preempted(FAST_ROUND_MS, 10_000, 7).is_none()));
         assert_eq!(
-            fast.backoff_ms(FAST_ROUND_MS + 1, 10_000, 7),
+            fast.on_round_preempted(FAST_ROUND_MS + 1, 10_000, 7),
             Some(FAST_ROUND_MS + 8)
         );
     }

@@ -297,7 +297,7 @@ impl<'a> RunningOperation<'a> {
                 let mut ballots = self.coordinator.conditional.ballots.lock();
                 ballots.on_preempted(partition, ballot, round, now_ms, random);
                 let remaining_ms = self.deadline.remaining().as_millis() as u64;
-                self.backoff_ms = self.retries.backoff_ms(round_ms, remaining_ms, random);
+                self.backoff_ms = self.retries.on_round_preempted(round_ms, remaining_ms, random);
             }
             AfterRound::UpdateRing => {
                 self.coordinator.cluster.wakeups.trigger_gossip();
@@ -317,7 +317,9 @@ impl<'a> RunningOperation<'a> {
     fn failure(&self, reason: Reason, failed: &[FailedReplica]) -> Failure {
         let (operation, advice) = match (&self.checked.write, self.retries.attempts().state()) {
             (None, _) => ("linearizable get", "try again"),
-            (Some(_), WriteState::NotApplied) => ("conditional write", "nothing was written: try again"),
+            (Some(_), WriteState::NotApplied) => {
+                ("conditional write", "this attempt wrote nothing: try again")
+            }
             (Some(_), _) => (
                 "conditional write",
                 "it may still take effect: retry with the same op id",
