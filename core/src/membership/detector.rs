@@ -54,6 +54,8 @@ struct PeerHealth {
     last_response_ms: Option<u64>,
     /// Time of the last indirect evidence that the peer is running.
     last_activity_ms: Option<u64>,
+    /// True once the peer has sent a request to this process.
+    has_connected: bool,
     /// Round-trip time statistics of reads from the peer; `None` before the first sample.
     rtt: Option<RttEstimate>,
     /// Number of consecutive timeouts, the last of which occurred at `timed_out_ms`.
@@ -282,6 +284,20 @@ impl FailureDetector {
             peer.probe_due_ms = peer.probe_due_ms.min(now_ms);
             peer.last_activity_ms = Some(now_ms);
         }
+    }
+
+    /// Records a request from the peer, which also counts as [activity](Self::on_peer_activity).
+    pub fn on_request(&mut self, member: &MemberId, now_ms: u64) {
+        if let Some(peer) = self.peers.get_mut(member) {
+            peer.has_connected = true;
+        }
+        self.on_peer_activity(member, now_ms);
+    }
+
+    /// Returns true if the peer has sent a [request](Self::on_request) to this process, and can therefore connect
+    /// to it.
+    pub fn has_connected(&self, member: &MemberId) -> bool {
+        self.peers.get(member).is_some_and(|peer| peer.has_connected)
     }
 
     /// Returns the unreachable or timing-out peers that are due for a probe. Each is returned once per

@@ -182,6 +182,11 @@ impl Peers {
         }
     }
 
+    /// Reports a request from `member` to the failure detector.
+    pub(crate) fn on_request(&self, member: &MemberId) {
+        self.detector.lock().on_request(member, clock::monotonic_ms());
+    }
+
     /// Reports to the failure detector that reads from `members` are taking longer than usual.
     pub(crate) fn on_late_reads<'a>(&self, members: impl Iterator<Item = &'a MemberId>) {
         let mut detector = self.detector.lock();

@@ -253,7 +253,8 @@ impl LocalReplica {
     }
 
     /// Returns the proposed ring for which this node may confirm the `synced` transition step: it has pulled
-    /// all its partitions in that ring, is not recovering and, if it is leaving, has delivered all its hints.
+    /// all its partitions in that ring, is not recovering and, if it is leaving, has delivered all its hints. If
+    /// it is joining, it must also accept connections.
     fn synced_ring(&self, rings: &ActiveRings) -> Option<RingVersion> {
         let next = rings.layouts().next()?.ring();
         let newest = RingVersion::from(next.as_ref());
@@ -262,7 +263,21 @@ impl LocalReplica {
             .rings
             .with_sync(|sync| sync.ring() == newest && sync.is_done())?;
         let has_no_hints = || self.records.hints.owners().is_empty();
-        (done && self.permits(Use::ConfirmSync) && (!rings.is_leaving() || has_no_hints())).then_some(newest)
+        let is_synced = done && self.permits(Use::ConfirmSync) && (!rings.is_leaving() || has_no_hints());
+        (is_synced && !self.awaits_first_connection(rings)).then_some(newest)
+    }
+
+    /// Returns true if this node is joining, and no current member has connected to it. Pulls and gossip need only
+    /// outgoing connections, so a node behind a firewall could otherwise take over partitions that it cannot serve.
+    fn awaits_first_connection(&self, rings: &ActiveRings) -> bool {
+        let members = rings.placement().ring().members().iter().map(|member| &member.id);
+        let mut live = members
+            .filter(|member| !rings.layouts().dead().contains(*member))
+            .peekable();
+        let peers = &self.cluster.peers;
+        !rings.is_in_base_ring()
+            && live.peek().is_some()
+            && !peers.with_detector(|detector| live.any(|member| detector.has_connected(member)))
     }
 
     /// Handles this node's removal from the ring. The remaining members may now garbage-collect keys that the

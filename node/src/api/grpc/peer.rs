@@ -186,7 +186,7 @@ impl Peer for PeerService {
             };
         let sender = request.header.map_or_default(|header| header.member_id);
         if let Ok(member) = MemberId::new(&sender) {
-            self.api.cluster.peers.on_peer_activity([&member]);
+            self.api.cluster.peers.on_request(&member);
         }
         if let Some(delta) = request.delta
             && !gossip::merge(&self.api.replica, delta).await

@@ -42,6 +42,28 @@ fn scale_out_resumes_after_receiver_loses_power_mid_transfer() {
     }
 }
 
+/// The joining nodes can open connections, but accept only those of each other.
+#[test]
+fn scale_out_waits_for_nodes_that_no_member_can_connect_to() {
+    for seed in 1..=case_count(5, 1) {
+        let knobs = Knobs {
+            nodes: 7,
+            spare_nodes: 2,
+            safety_ms: 18_000,
+            ..five_with_spare(seed)
+        };
+        let plan = vec![
+            (0, Fault::Firewall(0b110_0000, false, 15_000)),
+            (3000, Fault::Members(0, 0b111_1111)),
+        ];
+        let report = run_and_check(&knobs, &plan);
+        let waiting = report.at(14_900);
+        assert!(waiting.pulled > 0, "{waiting:?}");
+        assert_eq!((waiting.transitions, waiting.released), (0, 0), "{waiting:?}");
+        assert_eq!(report.members.len(), 7, "{:?}", report.stats);
+    }
+}
+
 /// Returns the first time in the plan at which the statistics satisfy `predicate`.
 fn first_time_ms(report: &Report, predicate: impl Fn(&Stats) -> bool) -> u64 {
     report.timeline.iter().position(predicate).unwrap() as u64 * Report::TIMELINE_MS
