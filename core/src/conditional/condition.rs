@@ -11,7 +11,7 @@ use crate::crdt;
 use crate::quorum::Quorum;
 use crate::types::OpId;
 use crate::version::{CONDITIONAL_INCARNATION, Dot, KeyState, STAMP_AHEAD_MS_MAX, Seen, Stamp};
-use crate::visibility;
+use crate::visibility::{self, VisibleRecord};
 
 /// The parts of a conditional write that are needed to evaluate its condition.
 #[derive(Debug, Clone, Copy)]
@@ -95,7 +95,10 @@ pub fn evaluate(write: &ConditionalWrite<'_>, record: Option<&KeyState>, wall_ms
     }
     let visible = visibility::visible_record(write.conflict, record, wall_ms);
     let can_replace = match &visible {
-        _ if write.expects_present => visible.is_some(),
+        Some(visible) if write.expects_present => {
+            write.conflict != Conflict::Siblings || !is_overtaken_by_delete(visible, record)
+        }
+        None if write.expects_present => false,
         None if write.context.is_empty() => true,
         Some(_) if write.context.is_empty() => false,
         // The value has expired. Contexts from earlier releases are not marked as absent, so a record that has
@@ -122,6 +125,13 @@ pub fn evaluate(write: &ConditionalWrite<'_>, record: Option<&KeyState>, wall_ms
     let mut superseded = visible.map_or_else(|| record.context_seen(), |visible| visible.context);
     superseded.union(write.context);
     ConditionVerdict::Write(superseded)
+}
+
+/// Returns true if a delete was concurrent with the visible values, and all of them are from conditional writes,
+/// such as a session's renewal that overlapped the logout. The delete then counts as the later write.
+fn is_overtaken_by_delete(visible: &VisibleRecord<'_>, record: &KeyState) -> bool {
+    let is_conditional = |(dot, _): &(Dot, _)| dot.actor.incarnation == CONDITIONAL_INCARNATION;
+    visible.typed.is_none() && record.has_tombstone() && visible.plain.iter().all(is_conditional)
 }
 
 /// Returns true if `context` comes from an ordinary get of a conditional write that has not taken effect.

@@ -10,7 +10,7 @@ use crate::replica::{
     plan_lww_delete,
 };
 use crate::types::Incarnation;
-use crate::version::Content;
+use crate::version::{Actor, Content};
 
 const NOW_MS: u64 = 1_800_000_000_000;
 
@@ -157,6 +157,36 @@ fn conditional_write_never_revives_an_expired_or_collected_value() {
             is_allowed(&unmarked, false, Some(&deleted), NOW_MS),
             "read at an older node"
         );
+    }
+}
+
+#[test]
+fn condition_on_any_value_fails_after_a_delete_that_overlapped_a_conditional_write() {
+    let empty_context = Seen::new();
+    let save = ConditionalWrite {
+        expects_present: true,
+        ..conditional_write(&empty_context)
+    };
+    let can_save = |node: &Node| evaluate(&save, node.state.as_ref(), NOW_MS) != ConditionVerdict::Reject;
+    for is_conditional in [false, true] {
+        let mut node = Node::new(1);
+        let (_, login) = node.write(update("session", &empty_context), false);
+        let read = login.context_seen();
+        let (_, logout) = node.write(deletion(&read), false);
+
+        let mut other = Node::new(2);
+        let (dot, renewal) = other.write(update("session", &read), false);
+        if is_conditional {
+            let actor = Actor {
+                incarnation: CONDITIONAL_INCARNATION,
+                epoch: 0,
+            };
+            let sibling = renewal.siblings()[&dot].clone();
+            other.state = Some(KeyState::from_write(&read, Dot { actor, counter: 1 }, sibling));
+        }
+        assert!(can_save(&other));
+        other.merge_delta(&logout);
+        assert_eq!(can_save(&other), !is_conditional);
     }
 }
 
