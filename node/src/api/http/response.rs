@@ -1,5 +1,7 @@
 //! Builds responses for values and errors.
 
+use std::collections::BTreeMap;
+
 use axum::body::Body as Content;
 use base64::{Engine as _, engine::general_purpose::STANDARD};
 use bytes::Bytes;
@@ -269,17 +271,37 @@ pub(super) fn typed_json(typed: &v1::TypedValue) -> Value {
         Some(Typed::Set(set)) => set.members.iter().map(|member| bytes_json(member)).collect(),
         Some(Typed::Flag(is_set)) => (*is_set).into(),
         Some(Typed::Register(register)) => bytes_json(&register.value),
-        Some(Typed::Map(map)) => {
-            let field = |field: &v1::MapField| {
-                (
-                    String::from_utf8_lossy(&field.name).into_owned(),
-                    field.value.as_ref().map(typed_json),
-                )
-            };
-            map.fields.iter().map(field).collect()
-        }
+        Some(Typed::Map(map)) => map_json(&map.fields),
         None => Value::Null,
     }
+}
+
+/// Returns an object with the fields' values. A name with fields of several types gets an object, by type.
+pub(super) fn map_json(fields: &[v1::MapField]) -> Value {
+    let mut by_name: BTreeMap<_, serde_json::Map<_, _>> = BTreeMap::new();
+    for field in fields {
+        let type_name = match field.value.as_ref().and_then(|typed| typed.value.as_ref()) {
+            Some(Typed::Counter(_)) => "counter",
+            Some(Typed::Set(_)) => "set",
+            Some(Typed::Flag(_)) => "flag",
+            Some(Typed::Register(_)) => "register",
+            Some(Typed::Map(_)) => "map",
+            None => "unknown",
+        };
+        let by_type = by_name.entry(String::from_utf8_lossy(&field.name)).or_default();
+        by_type.insert(
+            type_name.to_owned(),
+            field.value.as_ref().map_or_default(typed_json),
+        );
+    }
+    let value = |by_type: serde_json::Map<_, _>| match by_type.len() {
+        1 => by_type.into_values().next().unwrap_or_default(),
+        _ => by_type.into(),
+    };
+    by_name
+        .into_iter()
+        .map(|(name, by_type)| (name, value(by_type)))
+        .collect()
 }
 
 pub(super) fn bytes_json(bytes: &[u8]) -> Value {

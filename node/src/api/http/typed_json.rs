@@ -5,7 +5,7 @@ use std::{borrow::Cow, io::Write as _};
 
 use dynamo_proto::v1::{MapField, TypedValue, typed_value::Value as Typed};
 
-use super::response::bytes_json;
+use super::response::{bytes_json, map_json};
 
 /// Returns `typed` as one line of JSON.
 pub(super) fn to_line(typed: &TypedValue) -> Vec<u8> {
@@ -30,13 +30,12 @@ fn put_value(out: &mut Vec<u8>, typed: Option<&TypedValue>) {
     }
 }
 
-/// Writes an object that is sorted by name. Of several fields with one name, only the last is written.
+/// Writes the same JSON as [`map_json`].
 fn put_map(out: &mut Vec<u8>, fields: &[MapField]) {
     let mut named: Vec<_> = fields.iter().map(|field| (text_name(field), field)).collect();
-    if !named.is_sorted_by(|(left, _), (right, _)| left < right) {
-        named.reverse();
-        named.sort_by(|(left, _), (right, _)| left.cmp(right));
-        named.dedup_by(|(left, _), (right, _)| left == right);
+    named.sort_by(|(left, _), (right, _)| left.cmp(right));
+    if named.array_windows().any(|[(left, _), (right, _)]| left == right) {
+        return drop(serde_json::to_writer(out, &map_json(fields)));
     }
     put_list(out, *b"{}", &named, |out, (name, field)| {
         put_bytes(out, name);
@@ -97,6 +96,24 @@ mod tests {
     use dynamo_proto::v1::{MapValue, RegisterValue, SetValue};
 
     use super::{super::response::typed_json, *};
+
+    #[test]
+    fn fields_with_one_name_are_listed_by_type() {
+        let field = |name: &'static str, value| MapField {
+            name: name.into(),
+            value: Some(TypedValue { value: Some(value) }),
+        };
+        let fields = vec![
+            field("eggs", Typed::Counter(1)),
+            field("eggs", Typed::Register(RegisterValue { value: "4".into() })),
+            field("milk", Typed::Counter(2)),
+        ];
+        let value = Some(Typed::Map(MapValue { fields }));
+        assert_eq!(
+            String::from_utf8(to_line(&TypedValue { value })).unwrap(),
+            "{\"eggs\":{\"counter\":1,\"register\":\"4\"},\"milk\":2}\n"
+        );
+    }
 
     #[test]
     fn output_equals_that_of_serde_json() {
