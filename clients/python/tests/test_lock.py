@@ -34,6 +34,19 @@ def test_the_lock_of_a_crashed_holder_expires(dynamo: Ring) -> None:
         assert lock.token > token
 
 
+def test_a_forked_child_does_not_release_the_lock(dynamo: Ring) -> None:
+    program = f"""if True:
+        import os, sys, dynamo_kv
+        kv = dynamo_kv.Client("{new_bucket()}", timeout=60, attempt_timeout=10)
+        with kv.lock("job", ttl=3600) as lock:
+            if os.fork() == 0:
+                sys.exit(0)
+            os.wait()
+            assert kv.get_linearizable("job")
+        assert not kv.get_linearizable("job")"""
+    subprocess.run([sys.executable, "-c", program], check=True, timeout=120)
+
+
 def test_an_outage_ends_the_lock(dynamo: Ring) -> None:
     kv = dynamo.client()
 

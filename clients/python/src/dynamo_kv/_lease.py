@@ -3,6 +3,7 @@
 import contextlib
 import logging
 import math
+import os
 import random
 import secrets
 import threading
@@ -36,7 +37,7 @@ class Lease:
             raise self._error(Invalid, f"ttl is {self._ttl} s; it must be between a second and a day")
         if not (isinstance(timeout, (int, float)) and timeout >= 0):
             raise self._error(Invalid, f"timeout is {timeout}; pass seconds, or math.inf to wait without a limit")
-        self._owner = secrets.token_hex(16).encode()
+        self._owner, self._pid = secrets.token_hex(16).encode(), os.getpid()
         self._last = Found(operations.bucket, self.name, (), b"")
         self._is_uncertain = False
         """A write may have taken the lock, although no response has shown that."""
@@ -101,7 +102,12 @@ class Lease:
         return max(0, self._started_at + self._timeout - monotonic())
 
     def abandon(self) -> Steps[None]:
-        """Releases the lock if a failed or cancelled acquisition has taken it."""
+        """Releases the lock if a failed or cancelled acquisition has taken it.
+
+        Does nothing in a forked child, because the parent still holds the lock.
+        """
+        if os.getpid() != self._pid:
+            return
         if self._is_uncertain:
             with contextlib.suppress(Error):
                 self._last = yield from self._ops.get_linearizable(self.name)
