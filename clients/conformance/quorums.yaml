@@ -24,6 +24,18 @@
     - call: {call: ping}
       requests: [{is: Get, with: *read, reply: {}}]
 
+- name: results report a sloppy quorum
+  steps:
+    - call: {call: get, key: a}
+      requests: [{is: Get, reply: {versions: [{value: x}], context: c, info: {acks: 2, fallbacks_counted: 1}}}]
+      answer: {found: {values: [x], fallbacks_counted: 1}}
+    - call: {call: add, key: a, value: y}
+      requests: [{is: Put, reply: {context: d, info: {acks: 2, fallbacks_counted: 2}}}]
+      answer: {found: {values: [y], fallbacks_counted: 2}}
+    - call: {call: get, key: a}
+      requests: [{is: Get, reply: {versions: [{value: y}], context: d, info: {acks: 2}}}]
+      answer: {found: {values: [y], fallbacks_counted: 0}}
+
 - name: delete_many carries the client's quorums
   options: {quorum: {w: all, pw: quorum, dw: 2}}
   steps:

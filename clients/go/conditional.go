@@ -107,7 +107,7 @@ func (c *Client) GetAndTouchWithTolerance(
 		}
 		found, err = o.getAndTouch(w, tolerance)
 		if found.Deleted {
-			found = Found{Key: key, Context: found.Context, Deleted: true}
+			found = Found{Key: key, Context: found.Context, Deleted: true, FallbacksCounted: found.FallbacksCounted}
 		}
 		return err
 	})

@@ -27,6 +27,9 @@ type Found struct {
 	// that write's token. The result of [Client.GetLinearizable] and [Error.Current] have the token of the
 	// conditional write that stored the value. It is 0 in all other cases.
 	FencingToken uint64
+	// FallbacksCounted is the number of fallback nodes in the quorum. If it is not 0 (a sloppy quorum), the values
+	// may be stale.
+	FallbacksCounted int
 
 	// Whether this is the result of a read. Only then is latestExpiryMs known.
 	isRead         bool
@@ -81,7 +84,8 @@ func dataAs[T any](found Found) (T, bool) {
 func foundOf(key string, reply *pb.GetResponse) Found {
 	found := Found{
 		Key: key, Context: reply.GetContext(), Deleted: reply.GetDeletedConcurrently(), Data: dataOf(reply.GetTyped()),
-		FencingToken: reply.GetInfo().GetFencingToken(), isRead: true, latestExpiryMs: latestExpiry(reply),
+		FencingToken: reply.GetInfo().GetFencingToken(), FallbacksCounted: int(reply.GetInfo().GetFallbacksCounted()),
+		isRead: true, latestExpiryMs: latestExpiry(reply),
 	}
 	earliest := reply.GetTypedExpiresAtMs()
 	for _, version := range reply.GetVersions() {
@@ -99,7 +103,7 @@ func foundOf(key string, reply *pb.GetResponse) Found {
 func writeResult(key string, value []byte, reply *pb.PutResponse) Found {
 	return Found{
 		Key: key, Values: [][]byte{append([]byte{}, value...)}, Context: reply.GetContext(),
-		FencingToken: reply.GetInfo().GetFencingToken(),
+		FencingToken: reply.GetInfo().GetFencingToken(), FallbacksCounted: int(reply.GetInfo().GetFallbacksCounted()),
 	}
 }
 

@@ -179,7 +179,8 @@ def to_json(value: Any) -> Any:
         data = {kind: getattr(value, kind) for kind in CRDTS if getattr(value, kind) is not None}
         expiry = round(value.expires_at.timestamp() * 1000) if value.expires_at else 0
         found = {"values": value.values, "context": value.context, "deleted": value.deleted, "expires_at_ms": expiry}
-        return found | {"fencing_token": value.fencing_token} | ({"data": data} if data else {})
+        info = {"fencing_token": value.fencing_token, "fallbacks_counted": value.fallbacks_counted}
+        return found | info | ({"data": data} if data else {})
     if isinstance(value, MapValue):
         return vars(value)
     return value.decode() if isinstance(value, bytes) else sorted(value)

@@ -138,6 +138,7 @@ export function foundOut(bucket: string, key: Uint8Array, reply: GetResponse): F
     data: dataOut(reply.typed),
     map: reply.typed?.value.case === "map" ? mapOut(reply.typed.value.value.fields) : undefined,
     fencingToken: Number(reply.info?.fencingToken ?? 0n),
+    fallbacksCounted: reply.info?.fallbacksCounted ?? 0,
   });
   readExpiries.set(found, latestExpiry(reply));
   return found;

@@ -39,10 +39,12 @@ export class Found {
    * unconditionally.
    */
   readonly fencingToken: number;
+  /** The number of fallback nodes in the quorum. If it is not 0 (a sloppy quorum), the values may be stale. */
+  readonly fallbacksCounted: number;
 
   constructor(
     fields: Partial<
-      Pick<Found, "bucket" | "key" | "values" | "context" | "deleted" | "expiresAt" | "data" | "map" | "fencingToken">
+      Pick<Found, "bucket" | "key" | "values" | "context" | "deleted" | "expiresAt" | "data" | "map" | "fencingToken" | "fallbacksCounted">
     >,
   ) {
     this.bucket = fields.bucket ?? "";
@@ -54,6 +56,7 @@ export class Found {
     this.data = fields.data;
     this.map = fields.map;
     this.fencingToken = fields.fencingToken ?? 0;
+    this.fallbacksCounted = fields.fallbacksCounted ?? 0;
   }
 
   /** Whether the key holds a plain value or a CRDT. */

@@ -99,8 +99,8 @@ export async function getAndTouch(operation: Operation, ttlMs: bigint, tolerance
   const rules = { isRejection: (reply: GetResponse) => !isRenewable(reply), prefersZone: toleranceMs > 0n };
   const reply = await operation.write(KeyValue.method.getAndTouch, () => request, rules);
   const found = foundOut(bucket, operation.key, reply);
-  const { key, context, deleted } = found;
-  if (deleted) return new Found({ bucket, key, context, deleted });
+  const { key, context, deleted, fallbacksCounted } = found;
+  if (deleted) return new Found({ bucket, key, context, deleted, fallbacksCounted });
   if (found.exists && !isRenewable(reply)) {
     const problem = reply.typed
       ? CRDT_NOT_TOUCHABLE

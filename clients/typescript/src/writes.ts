@@ -56,7 +56,8 @@ function writeResult(
   { context, info }: PutResponse | DeleteResponse,
 ): Found {
   const fencingToken = Number(info?.fencingToken ?? 0n);
-  return new Found({ bucket: settings.bucket, key: nameOut(key), values, context, fencingToken });
+  const fallbacksCounted = info?.fallbacksCounted ?? 0;
+  return new Found({ bucket: settings.bucket, key: nameOut(key), values, context, fencingToken, fallbacksCounted });
 }
 
 /** Replaces the versions that the context covers. */

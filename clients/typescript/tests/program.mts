@@ -79,6 +79,7 @@ function formatFound(found: Found): object {
     deleted,
     expires_at_ms: expiresAt?.getTime() ?? 0,
     fencing_token: found.fencingToken,
+    fallbacks_counted: found.fallbacksCounted,
     data: found.data === undefined ? undefined : data,
   };
 }

@@ -458,6 +458,7 @@ fn found_json(found: &Found) -> Value {
         "deleted": found.deleted_concurrently,
         "expires_at_ms": expiry.unwrap_or(0),
         "fencing_token": found.fencing_token(),
+        "fallbacks_counted": found.info.fallbacks_counted,
     });
     if let Some(typed) = &found.typed {
         response["data"] = match typed {

@@ -362,7 +362,7 @@ func foundOf(found kv.Found) answer {
 	}
 	result := answer{
 		"values": values, "context": string(found.Context), "deleted": found.Deleted, "expires_at_ms": expires,
-		"fencing_token": found.FencingToken,
+		"fencing_token": found.FencingToken, "fallbacks_counted": found.FallbacksCounted,
 	}
 	if found.Data != nil {
 		result["data"] = dataOf(found.Data)

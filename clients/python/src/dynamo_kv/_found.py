@@ -49,6 +49,8 @@ class Found:
     Set in the results of conditional writes and of ``get_linearizable``, and in conflicts. It is 0 in other results,
     and for a value that was written unconditionally.
     """
+    fallbacks_counted: int = field(default=0, compare=False)
+    """The number of fallback nodes in the quorum. If it is not 0 (a sloppy quorum), the values may be stale."""
     _latest_expiry_ms: int | None = field(default=None, repr=False, compare=False)
     """See ``latest_expiry``. None in the result of a write."""
 
@@ -169,6 +171,7 @@ def decode_found(bucket: str, key: bytes, reply: kv.GetResponse) -> Found:
         data=decode_data(reply.typed),
         map=decode_map(reply.typed.map) if reply.typed.HasField("map") else None,
         fencing_token=reply.info.fencing_token,
+        fallbacks_counted=reply.info.fallbacks_counted,
         _latest_expiry_ms=latest_expiry(reply),
     )
 

@@ -154,8 +154,14 @@ class Operations:
         return self._write_result(request, (yield from operation.send(PUT, request)))
 
     def _write_result(self, request: kv.PutRequest, reply: kv.PutResponse) -> Found:
-        key, token = decode_name(request.key), reply.info.fencing_token
-        return Found(bucket=self.bucket, key=key, values=(request.value,), context=reply.context, fencing_token=token)
+        return Found(
+            bucket=self.bucket,
+            key=decode_name(request.key),
+            values=(request.value,),
+            context=reply.context,
+            fencing_token=reply.info.fencing_token,
+            fallbacks_counted=reply.info.fallbacks_counted,
+        )
 
     def delete(self, target: Key | Found) -> Steps[None]:
         """Deletes the values of a ``Found``, or all values of a key."""

@@ -98,6 +98,13 @@ public final class Found implements Event {
         return reply.getInfo().getFencingToken();
     }
 
+    /**
+     * Returns the number of fallback nodes in the quorum. If it is not 0 (a sloppy quorum), the values may be stale.
+     */
+    public int fallbacksCounted() {
+        return reply.getInfo().getFallbacksCounted();
+    }
+
     /** Returns true if a delete was concurrent with one of the values. */
     public boolean deleted() {
         return reply.getDeletedConcurrently();

@@ -295,6 +295,8 @@ final class VectorProgram {
                 new String(found.context(), UTF_8),
                 "deleted",
                 found.deleted(),
+                "fallbacks_counted",
+                found.fallbacksCounted(),
                 "fencing_token",
                 found.fencingToken(),
                 "expires_at_ms",
