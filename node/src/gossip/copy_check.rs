@@ -233,6 +233,7 @@ pub(crate) async fn form_new_cluster(
     let cluster_id = membership
         .form_new_cluster(&replica.records.writer, requested_id, seeds)
         .await?;
+    replica.update_identity_copy().await;
     tracing::warn!(
         cluster = %cluster_id,
         "this copy now belongs to a new cluster, separate from the one whose volume it was copied from"

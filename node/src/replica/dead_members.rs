@@ -108,7 +108,9 @@ impl LocalReplica {
     /// Persists that the next empty store must not inherit this member's identity.
     pub(super) async fn persist_replacement(&self) -> Result<(), WriteError> {
         let batch = Batch::of_sealed(RECORD_FORMAT, meta::REPLACED, &[]);
-        self.records.writer.write_meta(batch, true).await.map(drop)
+        self.records.writer.write_meta(batch, true).await?;
+        self.update_identity_copy().await;
+        Ok(())
     }
 
     pub(super) fn await_dead_members(&self, before: Option<&Layouts>, layouts: &Layouts) {

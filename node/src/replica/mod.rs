@@ -15,6 +15,7 @@ mod failed_reads;
 mod former_policies;
 mod health;
 mod id_conflicts;
+pub(crate) mod identity_copy;
 mod pending_increments;
 mod read;
 mod records;

@@ -29,7 +29,7 @@ use crate::{
     faults::Faults,
     host::Stores,
     memory::MemoryBudget,
-    replica::{CorruptRecords, FailedReads, Records, RetryState, SharedRestore, StoreTrust},
+    replica::{CorruptRecords, FailedReads, Records, RetryState, SharedRestore, StoreTrust, identity_copy},
     watch::Journal,
 };
 
@@ -67,6 +67,8 @@ pub(super) fn open_storage(
             quarantine_if_damaged(&config.data_dir, error);
         }
     })?;
+    let on_load_error = |error: &StoreError| quarantine_if_damaged(&config.data_dir, error);
+    identity_copy::on_start(&config.data_dir, &*data, &mut started).inspect_err(on_load_error)?;
     tracing::info!(
         incarnation = %started.incarnation,
         starts = started.starts,
@@ -76,7 +78,6 @@ pub(super) fn open_storage(
         member = started.identity.as_ref().map(|identity| identity.member.to_string()),
         "store open"
     );
-    let on_load_error = |error: &StoreError| quarantine_if_damaged(&config.data_dir, error);
     let restore = staging::load(&*data, &mut started.suspect).inspect_err(on_load_error)?;
     let promises = promises::load(&*data).inspect_err(on_load_error)?;
     let receipts =

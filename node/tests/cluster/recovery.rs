@@ -329,3 +329,22 @@ async fn write_accepted_only_by_a_rolled_back_node_survives_quarantine() {
     .await;
     assert!(cluster.dir(2).join("set-aside-1").is_dir(), "not quarantined");
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn member_with_an_unreadable_identity_rebuilds_without_a_join() {
+    let mut cluster = Cluster::start(ClusterSpec::fast(3, 3)).await;
+    let request = put_to_all("key", "value", &Bytes::new());
+    cluster.kv(0).put(request).await.unwrap();
+    // The first node was bootstrapped, and the last has joined.
+    for index in [0, 2] {
+        cluster.stop_node(index).await;
+        std::fs::write(cluster.dir(index).join("data/CURRENT"), "MANIFEST-000999\n").unwrap();
+        cluster.start_node(index).await;
+        cluster.wait_ready().await;
+        until("the member has its data again", || async {
+            cluster.local_values(index, "key").await == ["value"]
+        })
+        .await;
+        assert!(cluster.dir(index).join("set-aside-1").is_dir(), "not quarantined");
+    }
+}

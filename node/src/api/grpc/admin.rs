@@ -156,6 +156,7 @@ impl Admin for AdminService {
         if outcome.created {
             tracing::info!(cluster = %cluster_id, member = %me.id, "bootstrapped");
             self.api.replica.on_ring_changed();
+            self.api.replica.update_identity_copy().await;
         }
         Ok(Response::new(BootstrapResponse {
             ring_epoch: outcome.ring.epoch(),
@@ -182,6 +183,7 @@ impl Admin for AdminService {
             .join(&self.api.replica.records.writer, cluster_id, &me, request.seeds)
             .await?;
         if joined {
+            self.api.replica.update_identity_copy().await;
             tracing::info!(cluster = %cluster_id, member = %me.id, zone = me.zone.as_str(), "joined; waiting for the ring");
         }
         Ok(Response::new(JoinResponse { joined }))
