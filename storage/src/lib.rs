@@ -459,6 +459,9 @@ pub struct StoreHealth {
     /// Number of failed flushes and compactions since the store was opened. After any such failure the
     /// process must exit and reopen the store.
     pub background_errors: u64,
+    /// True if the store's files were deleted or replaced since it was opened. Writes to the open files still
+    /// succeed, but are lost when the process exits.
+    pub files_removed: bool,
     /// True if writes are stalled because flushes or compactions are too far behind.
     pub writes_stopped: bool,
     /// The rate to which writes are throttled, or 0 if they are not throttled.
@@ -481,7 +484,7 @@ pub struct DiskUsage {
 impl StoreHealth {
     /// Returns true if the store has failed permanently. Treat this like a write error.
     pub fn has_failed(&self) -> bool {
-        self.background_errors > 0
+        self.background_errors > 0 || self.files_removed
     }
 }
 

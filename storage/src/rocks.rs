@@ -5,7 +5,9 @@
 
 use std::{
     fmt::{self, Debug},
+    fs, io,
     ops::Bound,
+    os::unix::fs::MetadataExt as _,
     path::Path,
 };
 
@@ -70,6 +72,8 @@ pub struct RocksStore {
     /// Maximum total size of the memtables, which is also the space that a new write-ahead log preallocates.
     buffers_bytes: u64,
     sizes: CompactionSizes,
+    /// The [inode](lock_inode) of the lock file when the store was opened.
+    lock_inode: u64,
 }
 
 impl RocksStore {
@@ -138,6 +142,7 @@ impl RocksStore {
             patches: PatchGate::new(has_downgrade_guard),
             buffers_bytes: options.write_buffer_bytes as u64,
             sizes: CompactionSizes::for_reserve(reserve),
+            lock_inode: lock_inode(path).map_err(|error| directory_error(path, &error))?,
         };
         format::check_or_initialize(&store).map_err(|source| format_error(path, source))?;
         Ok(store)
@@ -348,6 +353,13 @@ impl Store for RocksStore {
     }
 
     fn health(&self) -> Result<StoreHealth, StoreError> {
+        let is_missing = |error: io::Error| error.kind() == io::ErrorKind::NotFound;
+        if lock_inode(self.db.path()).map_or_else(is_missing, |inode| inode != self.lock_inode) {
+            return Ok(StoreHealth {
+                files_removed: true,
+                ..StoreHealth::default()
+            });
+        }
         let mut health = StoreHealth {
             memory_bytes: self.block_cache.get_usage() as u64 + self.record_cache.bytes(),
             disk: Some(disk_usage(self.db.path())?),
@@ -369,6 +381,12 @@ impl Store for RocksStore {
     fn sequence(&self) -> u64 {
         self.db.latest_sequence_number()
     }
+}
+
+/// Returns the inode of the lock file of the store in `path`. RocksDB keeps that file open until the store is closed
+/// (`PosixFileSystem::LockFile` in 11.8), so no other file can get its inode.
+fn lock_inode(path: &Path) -> io::Result<u64> {
+    Ok(fs::metadata(path.join("LOCK"))?.ino())
 }
 
 /// Returns the free and total space of the file system that contains `path`.

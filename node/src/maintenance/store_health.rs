@@ -86,11 +86,17 @@ async fn wait_for_background_error(maintenance: &Maintenance) -> StorageFailure 
     }
 }
 
-/// Returns the cause if a flush or compaction has failed.
+/// Returns the cause if a flush or compaction has failed, or the store's files are gone.
 fn background_error(store: &dyn Store) -> Result<Option<StoreError>, StoreError> {
     let health = store.health()?;
     if !health.has_failed() {
         return Ok(None);
+    }
+    if health.files_removed {
+        return Ok(Some(StoreError::Io {
+            operation: "checking the store's files".to_owned(),
+            reason: "the files were deleted or replaced while the node was running".to_owned(),
+        }));
     }
     // RocksDB returns the cause only to writes (`DBImpl::PreprocessWrite` in 11.8), and an idle node has none.
     let cause = store.write(Batch::new(), false).err();
@@ -111,6 +117,23 @@ mod tests {
     use dynamo_test_support::eventually;
 
     use super::*;
+
+    #[test]
+    fn deleted_or_replaced_files_are_a_failure() {
+        let directory = tempfile::tempdir().unwrap();
+        let path = directory.path().join("data");
+        let store = RocksStore::open(&path, RocksOptions::default()).unwrap();
+        assert_eq!(background_error(&store), Ok(None));
+        let is_reported = || {
+            let error = background_error(&store).unwrap();
+            matches!(error, Some(StoreError::Io { reason, .. }) if reason.contains("deleted or replaced"))
+        };
+        fs::remove_dir_all(&path).unwrap();
+        assert!(is_reported());
+        fs::create_dir(&path).unwrap();
+        fs::write(path.join("LOCK"), "").unwrap();
+        assert!(is_reported());
+    }
 
     #[tokio::test]
     async fn compaction_of_a_corrupt_block_is_reported_as_damage() {
