@@ -47,6 +47,27 @@ def test_a_forked_child_does_not_release_the_lock(dynamo: Ring) -> None:
     subprocess.run([sys.executable, "-c", program], check=True, timeout=120)
 
 
+def test_a_forked_child_sees_renewals_and_the_release(dynamo: Ring) -> None:
+    program = f"""if True:
+        import os, dynamo_kv
+        kv = dynamo_kv.Client("{new_bucket()}", timeout=60, attempt_timeout=10)
+        (from_parent, to_child), (from_child, to_parent) = os.pipe(), os.pipe()
+        with kv.lock("job", ttl=3600) as lock:
+            before = lock._lease.remaining()
+            if os.fork() == 0:
+                os.close(to_child)
+                os.read(from_parent, 1)
+                os.write(to_parent, b"renewed" if lock._lease.remaining() > before else b"expiring")
+                os.read(from_parent, 1)
+                os._exit(0 if lock.is_lost else 1)
+            lock._lease._extend(dynamo_kv._clock.monotonic() + 600)
+            os.write(to_child, b".")
+            assert os.read(from_child, 10) == b"renewed"
+        os.close(to_child)
+        assert os.wait()[1] == 0"""
+    subprocess.run([sys.executable, "-c", program], check=True, timeout=120)
+
+
 def test_an_outage_ends_the_lock(dynamo: Ring) -> None:
     kv = dynamo.client()
 

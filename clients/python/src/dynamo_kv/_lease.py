@@ -3,6 +3,7 @@
 import contextlib
 import logging
 import math
+import mmap
 import os
 import random
 import secrets
@@ -41,11 +42,14 @@ class Lease:
         self._last = Found(operations.bucket, self.name, (), b"")
         self._is_uncertain = False
         """A write may have taken the lock, although no response has shown that."""
+        self._is_abandoned = False
         self._started_at, self._timeout, self._race_factor = monotonic(), timeout, RACE_FACTOR_MIN
         self._tried_at, self._rival = self._started_at, self._last.values
         """The start of the last try, and the key's known values before it."""
         self._mutex = threading.Lock()
         self._valid_until = math.inf
+        self._forks_valid_until = memoryview(mmap.mmap(-1, 8)).cast("d")
+        """A copy of ``_valid_until`` that forked children share. It is 0 while the lock is not held."""
         self.renew_at = math.inf
         """The monotonic time at which the next renewal is due."""
         self.token = 0
@@ -108,6 +112,8 @@ class Lease:
         """
         if os.getpid() != self._pid:
             return
+        with self._mutex:
+            self._is_abandoned, self._forks_valid_until[0] = True, 0
         if self._is_uncertain:
             with contextlib.suppress(Error):
                 self._last = yield from self._ops.get_linearizable(self.name)
@@ -117,6 +123,8 @@ class Lease:
 
     def remaining(self) -> float:
         """Returns the seconds until the lock counts as lost, unless it is renewed. 0 after a loss, which is final."""
+        if os.getpid() != self._pid:
+            return max(0, self._forks_valid_until[0] - monotonic())
         with self._mutex:
             return max(0, self._valid_until - monotonic())
 
@@ -126,7 +134,7 @@ class Lease:
             self._extend((yield from self._write()))
         except Conflict:
             with self._mutex:
-                self._valid_until = -math.inf
+                self._valid_until, self._forks_valid_until[0] = -math.inf, 0
         except Error:
             self.renew_at = monotonic() + RENEWAL_PAUSE_S
 
@@ -164,6 +172,8 @@ class Lease:
         with self._mutex:
             if monotonic() < self._valid_until:
                 self._valid_until, self.renew_at = started + self._ttl * 2 / 3, started + self._ttl / 5
+                if not self._is_abandoned:
+                    self._forks_valid_until[0] = self._valid_until
 
     def _is_own(self, found: Found) -> bool:
         return found.values == (self._owner,)
