@@ -151,6 +151,7 @@ async fn query(global: &Global, all: bool) -> Result<Vec<NodeResult<StatusRespon
     }
     let mut results = fan_out::query(global, true, request).await?;
     reject_foreign_nodes(global, &mut results).await?;
+    results.iter_mut().for_each(reject_other_member);
     let full_status = |address: String| async move {
         request_status(fan_out::connect_to_member(global, &address).await?, false).await
     };
@@ -191,6 +192,20 @@ async fn reject_foreign_nodes(
         }
     }
     Ok(())
+}
+
+/// Replaces a status with an error if another member has responded at the queried member's address.
+fn reject_other_member(result: &mut NodeResult<StatusResponse>) {
+    if let Ok(status) = &result.response
+        && !result.member.is_empty()
+        && !status.member_id.is_empty()
+        && status.member_id != result.member
+    {
+        result.response = Err(Failure::new(
+            format!("{} responds at its address", status.member_id),
+            "if both members are running, correct the --advertise-host of one of them",
+        ));
+    }
 }
 
 /// Fills in the status of unreachable members from the statuses that the first reachable node relays. Behind
@@ -474,6 +489,27 @@ mod tests {
     use dynamo_proto::admin::{MemberCondition, MemberHealth};
 
     use super::*;
+
+    #[test]
+    fn response_of_another_member_is_not_the_queried_members_status() {
+        for (queried, responder, is_kept) in [
+            ("n4", "n3", false),
+            ("n3", "n3", true),
+            ("", "n3", true),
+            ("n4", "", true),
+        ] {
+            let mut result = NodeResult {
+                member: queried.to_owned(),
+                address: "n3:7702".to_owned(),
+                response: Ok(StatusResponse {
+                    member_id: responder.to_owned(),
+                    ..StatusResponse::default()
+                }),
+            };
+            reject_other_member(&mut result);
+            assert_eq!(result.response.is_ok(), is_kept, "{queried} {responder}");
+        }
+    }
 
     #[test]
     fn note_omits_the_warnings_that_have_their_own_line() {

@@ -1,6 +1,9 @@
 //! Admin operations for ring changes: plan, commit, and progress. Paper: §4.8.1, §4.9.
 
-use std::{collections::BTreeSet, sync::Arc};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::Arc,
+};
 
 use dynamo_core::{
     health::Use,
@@ -429,7 +432,27 @@ fn warnings(replica: &LocalReplica, current_ring: &Ring, planned: &PlannedChange
             warnings.push(format!("{id} cannot be reached: the change will wait for it"));
         }
     }
+    let members = planned.plan.ring.members().iter();
+    let entries = members.filter_map(|member| cluster.membership.entry(&member.id));
+    warnings.extend(shared_address_warnings(
+        entries.map(|entry| (entry.member, entry.peer_address)),
+    ));
     warnings
+}
+
+/// Returns a warning for each member that advertises the same address as another.
+fn shared_address_warnings(addresses: impl Iterator<Item = (MemberId, String)>) -> Vec<String> {
+    let mut members = BTreeMap::new();
+    let warning = |(member, address): (MemberId, String)| {
+        let other = members.insert(address.clone(), member.clone())?;
+        Some(format!(
+            "{other} and {member} both advertise the address {address}: correct the --advertise-host of one of them"
+        ))
+    };
+    addresses
+        .filter(|(_, address)| !address.is_empty())
+        .filter_map(warning)
+        .collect()
 }
 
 #[cfg(test)]
@@ -443,6 +466,23 @@ mod tests {
 
     use super::*;
     use crate::cluster::membership::parse_member;
+
+    #[test]
+    fn members_with_one_address_get_a_warning() {
+        let addresses = [
+            ("n1", "a:7701"),
+            ("n2", "b:7701"),
+            ("n3", "a:7701"),
+            ("n4", ""),
+            ("n5", ""),
+        ];
+        let addresses =
+            addresses.map(|(member, address)| (MemberId::new(member).unwrap(), address.to_owned()));
+        assert_eq!(
+            shared_address_warnings(addresses.into_iter()),
+            ["n1 and n3 both advertise the address a:7701: correct the --advertise-host of one of them"]
+        );
+    }
 
     /// Returns the view of member `n0` once the ring of `epoch` is its base, and the rings that it activates.
     fn settled(epoch: u64, members: usize) -> (Transition, ActiveRings) {
