@@ -23,7 +23,8 @@ pub struct ConditionalWrite<'a> {
     /// True if the conditional write's causal context comes from a read that found no value, or from a
     /// delete; see [`Context::encode_absent`](crate::version::Context::encode_absent).
     pub expects_absent: bool,
-    /// True if any value satisfies the condition, as with `If-Match: *`. `context` is then empty.
+    /// True if any value satisfies the condition, as with `If-Match: *`, unless a delete has overtaken it.
+    /// `context` is then empty.
     pub expects_present: bool,
     /// The client's idempotency key.
     pub op_id: Option<OpId>,
@@ -95,9 +96,7 @@ pub fn evaluate(write: &ConditionalWrite<'_>, record: Option<&KeyState>, wall_ms
     }
     let visible = visibility::visible_record(write.conflict, record, wall_ms);
     let can_replace = match &visible {
-        Some(visible) if write.expects_present => {
-            write.conflict != Conflict::Siblings || !is_overtaken_by_delete(visible, record)
-        }
+        Some(visible) if write.expects_present => !is_overtaken_by_delete(visible, record),
         None if write.expects_present => false,
         None if write.context.is_empty() => true,
         Some(_) if write.context.is_empty() => false,

@@ -163,19 +163,31 @@ fn conditional_write_never_revives_an_expired_or_collected_value() {
 #[test]
 fn condition_on_any_value_fails_after_a_delete_that_overlapped_a_conditional_write() {
     let empty_context = Seen::new();
-    let save = ConditionalWrite {
-        expects_present: true,
-        ..conditional_write(&empty_context)
-    };
-    let can_save = |node: &Node| evaluate(&save, node.state.as_ref(), NOW_MS) != ConditionVerdict::Reject;
-    for is_conditional in [false, true] {
+    for (conflict, is_conditional) in [
+        (Conflict::Siblings, false),
+        (Conflict::Siblings, true),
+        (Conflict::Lww, false),
+        (Conflict::Lww, true),
+    ] {
+        let save = ConditionalWrite {
+            conflict,
+            expects_present: true,
+            ..conditional_write(&empty_context)
+        };
+        let can_save = |node: &Node| evaluate(&save, node.state.as_ref(), NOW_MS) != ConditionVerdict::Reject;
         let mut node = Node::new(1);
         let (_, login) = node.write(update("session", &empty_context), false);
         let read = login.context_seen();
         let (_, logout) = node.write(deletion(&read), false);
 
         let mut other = Node::new(2);
-        let (dot, renewal) = other.write(update("session", &read), false);
+        let (dot, renewal) = other.write(
+            Update {
+                stamp: Stamp::from_ms(NOW_MS + 5000),
+                ..update("session", &read)
+            },
+            false,
+        );
         if is_conditional {
             let actor = Actor {
                 incarnation: CONDITIONAL_INCARNATION,
@@ -186,7 +198,7 @@ fn condition_on_any_value_fails_after_a_delete_that_overlapped_a_conditional_wri
         }
         assert!(can_save(&other));
         other.merge_delta(&logout);
-        assert_eq!(can_save(&other), !is_conditional);
+        assert_eq!(can_save(&other), !is_conditional, "{conflict:?}");
     }
 }
 
