@@ -56,6 +56,8 @@ struct PeerHealth {
     last_activity_ms: Option<u64>,
     /// True once the peer has sent a request to this process.
     has_connected: bool,
+    /// True if the peer is probed until its first response; see [`FailureDetector::verify`].
+    needs_response: bool,
     /// Round-trip time statistics of reads from the peer; `None` before the first sample.
     rtt: Option<RttEstimate>,
     /// Number of consecutive timeouts, the last of which occurred at `timed_out_ms`.
@@ -64,7 +66,7 @@ struct PeerHealth {
     /// The last error, set while the peer is unreachable.
     error: Option<String>,
     /// Time of the failure detector's next probe of the peer. Used only while the peer is timing out,
-    /// unreachable, or unlisted and without a first response.
+    /// unreachable, or unverified.
     probe_due_ms: u64,
 }
 
@@ -300,6 +302,13 @@ impl FailureDetector {
         self.peers.get(member).is_some_and(|peer| peer.has_connected)
     }
 
+    /// Returns true if the peer has responded to this process. Otherwise makes it due for probes until it has.
+    pub fn verify(&mut self, member: &MemberId) -> bool {
+        let peer = self.peer(member);
+        peer.needs_response = true;
+        peer.last_response_ms.is_some()
+    }
+
     /// Returns the unreachable or timing-out peers that are due for a probe. Each is returned once per
     /// [`PROBE_INTERVAL_MS`], however often this is called. See also [`set_unlisted`](Self::set_unlisted).
     ///
@@ -309,7 +318,7 @@ impl FailureDetector {
         let mut due = Vec::new();
         for (member, peer) in &mut self.peers {
             let is_unlisted = self.unlisted.contains(member);
-            let is_unverified = is_unlisted && peer.last_response_ms.is_none();
+            let is_unverified = (is_unlisted || peer.needs_response) && peer.last_response_ms.is_none();
             let needs_probe = peer.error.is_some() || peer.timeouts > 0 || is_unverified;
             if needs_probe && peer.probe_due_ms <= now_ms {
                 let intervals = if is_unlisted && peer.error.is_some() {

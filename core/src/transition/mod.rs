@@ -8,7 +8,7 @@
 //!   known       base         base + new   its operations that use only the base ring have ended, and none of
 //!                                           its records is marked for garbage collection
 //!   synced      base         base + new   all members are `known`, and it has since pulled and compared all
-//!                                           of its new partitions. If it joins, a member has connected to it
+//!                                           of its new partitions. If it joins, its connections are verified
 //!   reading     new          base + new   all members are `synced`
 //!   (retired)   new          new          all members are `reading`; the new ring becomes the base ring
 //! ```

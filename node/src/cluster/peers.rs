@@ -182,6 +182,11 @@ impl Peers {
         }
     }
 
+    /// See [`FailureDetector::verify`].
+    pub(crate) fn verify(&self, member: &MemberId) -> bool {
+        self.detector.lock().verify(member)
+    }
+
     /// Reports a request from `member` to the failure detector.
     pub(crate) fn on_request(&self, member: &MemberId) {
         self.detector.lock().on_request(member, clock::monotonic_ms());

@@ -254,7 +254,7 @@ impl LocalReplica {
 
     /// Returns the proposed ring for which this node may confirm the `synced` transition step: it has pulled
     /// all its partitions in that ring, is not recovering and, if it is leaving, has delivered all its hints. If
-    /// it is joining, it must also accept connections.
+    /// it is joining, its connections must also be [verified](Self::verify_connections).
     fn synced_ring(&self, rings: &ActiveRings) -> Option<RingVersion> {
         let next = rings.layouts().next()?.ring();
         let newest = RingVersion::from(next.as_ref());
@@ -264,20 +264,31 @@ impl LocalReplica {
             .with_sync(|sync| sync.ring() == newest && sync.is_done())?;
         let has_no_hints = || self.records.hints.owners().is_empty();
         let is_synced = done && self.permits(Use::ConfirmSync) && (!rings.is_leaving() || has_no_hints());
-        (is_synced && !self.awaits_first_connection(rings)).then_some(newest)
+        (is_synced && (rings.is_in_base_ring() || self.verify_connections(rings, next))).then_some(newest)
     }
 
-    /// Returns true if this node is joining, and no current member has connected to it. Pulls and gossip need only
-    /// outgoing connections, so a node behind a firewall could otherwise take over partitions that it cannot serve.
-    fn awaits_first_connection(&self, rings: &ActiveRings) -> bool {
-        let members = rings.placement().ring().members().iter().map(|member| &member.id);
-        let mut live = members
-            .filter(|member| !rings.layouts().dead().contains(*member))
+    /// Returns true if a current member has connected to this node, and this node to all others that join `next`.
+    /// Pulls and gossip need only connections to current members, so nodes behind a firewall could otherwise take
+    /// over partitions that they cannot serve.
+    fn verify_connections(&self, rings: &ActiveRings, next: &Ring) -> bool {
+        let (base, peers) = (rings.placement().ring(), &self.cluster.peers);
+        let is_live_peer = |id: &&MemberId| *id != rings.me() && !rings.layouts().dead().contains(*id);
+        let joining = next
+            .members()
+            .iter()
+            .map(|member| &member.id)
+            .filter(is_live_peer);
+        let unverified = joining.filter(|id| base.index_of(id).is_none() && !peers.verify(id));
+        let mut current = base
+            .members()
+            .iter()
+            .map(|member| &member.id)
+            .filter(is_live_peer)
             .peekable();
-        let peers = &self.cluster.peers;
-        !rings.is_in_base_ring()
-            && live.peek().is_some()
-            && !peers.with_detector(|detector| live.any(|member| detector.has_connected(member)))
+        // `count`, unlike `any`, starts the probes of all of them.
+        unverified.count() == 0
+            && (current.peek().is_none()
+                || peers.with_detector(|detector| current.any(|id| detector.has_connected(id))))
     }
 
     /// Handles this node's removal from the ring. The remaining members may now garbage-collect keys that the

@@ -60,6 +60,8 @@ pub enum Fault {
     OneWay(NodeIx, bool, u64),
     /// The nodes in the bit set cannot open connections to the others (`true`), or accept theirs (`false`).
     Firewall(u32, bool, u64),
+    /// The nodes in the bit set cannot open connections to each other.
+    FirewallWithin(u32, u64),
     /// All name lookups fail.
     DnsDown(u64),
     /// The node restarts with a new IP address, and DNS keeps returning the previous one.

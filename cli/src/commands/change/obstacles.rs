@@ -76,7 +76,8 @@ fn of_peer(peer: &PeerInfo, transition: &TransitionResponse) -> Vec<Obstacle> {
             member: peer.member_id.clone(),
             condition: None,
             message:
-                "start it, or declare it dead if it is permanently lost (`dynamoctl change commit --help`)"
+                "start it or check its firewall, or declare it dead if it is permanently lost (`dynamoctl change commit \
+                 --help`)"
                     .to_owned(),
         }],
         None => Vec::new(),

@@ -45,6 +45,11 @@ impl World {
                 })
                 .await;
             }
+            Fault::FirewallWithin(bits, ms) => {
+                let is_inside = |node: NodeIx| bits >> node & 1 == 1;
+                self.apply_link_fault(LinkFault::Refuse, ms, |from, to| is_inside(from) && is_inside(to))
+                    .await;
+            }
             Fault::DnsDown(ms) => {
                 host::dns::set_failing((0..self.knobs.nodes).map(computer));
                 self.wait_unless_healed(ms).await;

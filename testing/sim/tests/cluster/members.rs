@@ -42,9 +42,19 @@ fn scale_out_resumes_after_receiver_loses_power_mid_transfer() {
     }
 }
 
-/// The joining nodes can open connections, but accept only those of each other.
+/// The joining nodes accept only each other's connections.
 #[test]
 fn scale_out_waits_for_nodes_that_no_member_can_connect_to() {
+    check_that_scale_out_waits_for(Fault::Firewall(0b110_0000, false, 15_000));
+}
+
+#[test]
+fn scale_out_waits_for_nodes_that_cannot_connect_to_each_other() {
+    check_that_scale_out_waits_for(Fault::FirewallWithin(0b110_0000, 15_000));
+}
+
+/// Adds the nodes 5 and 6 during a fault that lasts 15 s, and that they have had since their start.
+fn check_that_scale_out_waits_for(fault: Fault) {
     for seed in 1..=case_count(5, 1) {
         let knobs = Knobs {
             nodes: 7,
@@ -53,7 +63,9 @@ fn scale_out_waits_for_nodes_that_no_member_can_connect_to() {
             ..five_with_spare(seed)
         };
         let plan = vec![
-            (0, Fault::Firewall(0b110_0000, false, 15_000)),
+            (0, fault),
+            (100, Fault::Kill(5, 100)),
+            (100, Fault::Kill(6, 100)),
             (3000, Fault::Members(0, 0b111_1111)),
         ];
         let report = run_and_check(&knobs, &plan);
