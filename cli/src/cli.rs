@@ -89,7 +89,7 @@ pub(crate) struct Global {
     )]
     pub(crate) endpoint: Vec<String>,
     /// Admin address of a node; repeat it to list alternatives [default: found through --endpoint, or
-    /// 127.0.0.1:7702]
+    /// 127.0.0.1:7702, or found through the credentials]
     #[arg(
         long,
         global = true,

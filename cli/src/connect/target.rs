@@ -166,6 +166,9 @@ pub(super) async fn addresses(global: &Global, port: Port) -> Result<Vec<String>
             _ if global.cluster.is_some() => {}
             Some(selecting) if selecting != port => return discover(global, port).await,
             // A single get or put must not pay for this check, and applications often cannot reach the admin port.
+            None if port == Port::Admin && has_only_credentials(global).await? => {
+                return discover(global, port).await;
+            }
             None if port == Port::Admin => check_pair(global).await?,
             _ => {}
         }
@@ -173,6 +176,19 @@ pub(super) async fn addresses(global: &Global, port: Port) -> Result<Vec<String>
     };
     let selected = port.given(global).1.addresses.get_or_init(|| Box::pin(select()));
     selected.await.clone()
+}
+
+/// Returns true if only the credentials directory names the cluster, and no local node responds at the default admin
+/// address, as in an application's pod.
+async fn has_only_credentials(global: &Global) -> Result<bool, Failure> {
+    if !global.endpoint.is_empty()
+        || !global.admin.is_empty()
+        || configured(global, Port::Client).await?.is_empty()
+    {
+        return Ok(false);
+    }
+    let local = identify_first(global, Port::Admin).await;
+    Ok(local.is_err_and(|failure| failure.is_unresponsive()))
 }
 
 /// Fails if the addresses of both ports respond promptly, and belong to different clusters.
@@ -221,7 +237,7 @@ fn one_cluster(responders: impl IntoIterator<Item = Responder>) -> Result<Option
 /// Finds addresses of `port` in the cluster that the other port's addresses select.
 async fn discover(global: &Global, port: Port) -> Result<Vec<String>, Failure> {
     let (selecting, flag) = (port.other(), port.flag());
-    let given = selecting.given(global).0;
+    let given = configured(global, selecting).await?;
     let attempted = format!(
         "cannot find the {} port of the cluster at {}",
         port.name(),
@@ -246,20 +262,23 @@ async fn discover(global: &Global, port: Port) -> Result<Vec<String>, Failure> {
         Err(failure) if failure.is_denied() || failure.is_unresponsive() => return Err(ask(failure.line())),
         Err(failure) => return Err(failure),
     };
-    let mut candidates = configured.clone();
-    candidates.extend(port.beside(&selected.address));
-    candidates.extend(
-        advertised(&selected, port)
-            .await
-            .into_iter()
-            .take(MEMBERS_TRIED_MAX),
-    );
-    candidates.push(port.localhost());
+    let advertised = advertised(&selected, port)
+        .await
+        .into_iter()
+        .take(MEMBERS_TRIED_MAX);
+    let derived: Vec<_> = port
+        .beside(&selected.address)
+        .into_iter()
+        .chain(advertised)
+        .collect();
+    let candidates = [configured.as_slice(), &derived, &[port.localhost()]].concat();
     let attempts = candidates.iter().map(|address| async {
-        let responder = Box::pin(identify(global, port, address)).await.map_err(drop)?;
-        (responder.cluster_id == selected.cluster_id)
-            .then_some(responder.address)
-            .ok_or(())
+        match Box::pin(identify(global, port, address)).await {
+            Ok(responder) if responder.cluster_id == selected.cluster_id => Ok(responder.address),
+            // A tenant may not read the cluster ID at the admin port.
+            Err(failure) if failure.is_denied() && derived.contains(address) => Ok(address.clone()),
+            _ => Err(()),
+        }
     });
     match first_success(attempts, NEXT_ADDRESS_DELAY).await {
         Ok(address) if configured.contains(&address) => Ok(configured),
