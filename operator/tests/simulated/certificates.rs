@@ -453,14 +453,16 @@ fn ca_rotation_completes_after_two_overlap_periods() {
     assert!(event_reasons(&sim.reconcile(usize::MAX)).contains(&"CaRollStarted"));
     assert_eq!(file_text(sim.node_files(), "ca.crt").matches("BEGIN").count(), 2);
     assert_eq!(sim.plan().unwrap().1.trusted.matches("BEGIN").count(), 2);
+    assert!(!sim.reconcile(usize::MAX).is_rotation_overdue);
     sim.now_s += 3 * DAY_S;
-    sim.reconcile(usize::MAX);
+    assert!(sim.reconcile(usize::MAX).is_rotation_overdue);
     assert_eq!(
         file_text(sim.node_files(), CERTIFICATE),
         initial,
         "the members have not loaded both CAs yet"
     );
     sim.settle();
+    assert!(!sim.reconcile(usize::MAX).is_rotation_overdue);
     let second = ca(&sim);
     assert_ne!(second, first);
     assert!(is_signed_by(

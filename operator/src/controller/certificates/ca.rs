@@ -163,6 +163,19 @@ impl RotatingCa {
         Some(&self.current.pair).filter(|pair| !pair.key.is_empty())
     }
 
+    /// Returns true if a rotation is in progress, and its next phase should have begun by `now_s`.
+    pub fn is_rotation_overdue(&self, delays_s: [i64; 2], now_s: i64) -> bool {
+        /// Longer than the three minutes in which running members load a Secret.
+        const GRACE_S: i64 = 300;
+        let is_rotating = self.next.is_some() || !self.old.is_empty();
+        is_rotating && now_s >= self.phase_end_s(delays_s).saturating_add(GRACE_S)
+    }
+
+    fn phase_end_s(&self, delays_s: [i64; 2]) -> i64 {
+        self.since_s
+            .saturating_add(delays_s[usize::from(self.next.is_none())])
+    }
+
     /// Advances the CA rotation by at most one phase, and returns the phase that was entered.
     ///
     /// 1. If no rotation is in progress and `replacement` returns a replacement CA, that CA is trusted
@@ -181,8 +194,7 @@ impl RotatingCa {
         now_s: i64,
         replacement: impl FnOnce(&Self) -> Result<Option<Signer>, E>,
     ) -> Result<Option<RotationPhase>, E> {
-        let wait_s = delays_s[usize::from(self.next.is_none())];
-        let due = propagated && now_s >= self.since_s.saturating_add(wait_s);
+        let due = propagated && now_s >= self.phase_end_s(delays_s);
         let phase = if let Some(next) = self.next.take_if(|_| due) {
             self.old = std::mem::replace(&mut self.current, next).root;
             RotationPhase::Signing

@@ -52,6 +52,8 @@ pub struct Renewal {
     pub policy: Option<Policy>,
     /// True once all nodes have loaded the current access grants (`spec.security.grants`).
     pub grants_applied: bool,
+    /// True if a CA rotation is behind its schedule, because some member has not loaded its certificates.
+    pub is_rotation_overdue: bool,
     /// True if the NetworkPolicy of an earlier operator release is no longer needed.
     pub policy_obsolete: bool,
 }
@@ -267,6 +269,7 @@ impl RenewalBuilder<'_> {
                 || expires_s < now_s.saturating_add(CA_ROTATE_BEFORE_S);
             replaced.then(generate_ca).transpose()
         })?;
+        self.renewal.is_rotation_overdue |= ca.is_rotation_overdue([trust_delay_s, overlap_s], now_s);
         let events = match phase {
             Some(RotationPhase::Started) => {
                 ca.generation = generation;

@@ -49,6 +49,7 @@ pub fn add_security_status(
         .map_or_else(Vec::new, |effective| effective.omitted_fields.clone());
     security.asked = effective.and_then(|effective| serde_json::to_value(effective.security).ok());
     let update = certificate_problem(observed, renewal, &security)
+        .or_else(|| rotation_problem(renewal, &security))
         .or_else(|| migration_progress(cluster, observed, &tls_state, migration, renewal, &security))
         .or_else(|| legacy_policy_problem(cluster, observed))
         .unwrap_or_else(|| completed_condition(renewal, &omitted_fields));
@@ -156,6 +157,18 @@ fn certificate_problem(
         ));
     }
     token_key_problem(renewal, now_s)
+}
+
+/// Reports a CA rotation that members hold up.
+fn rotation_problem(renewal: &Renewal, status: &SecurityStatus) -> Option<ConditionUpdate> {
+    (renewal.is_rotation_overdue && !status.waits_for.is_empty()).then(|| {
+        let message = format!(
+            "the CA rotation is overdue, and the previous CA is still trusted. It continues once these members \
+             have loaded the new certificates, or are replaced: {}",
+            format_list(status.waits_for.iter().map(String::as_str))
+        );
+        not_secured("CaRotationOverdue", message)
+    })
 }
 
 /// Reports a NetworkPolicy from an earlier operator release, which opens ports that the user's own policies
@@ -349,6 +362,7 @@ pub(super) fn warning_event(old: &DynamoClusterStatus, new: &DynamoClusterStatus
     let reasons = [
         NODES_TOO_OLD,
         "CertificateRejected",
+        "CaRotationOverdue",
         "ExpiresSoon",
         "TokenKeysStale",
         "TokenKeysUnknown",
