@@ -35,6 +35,9 @@ OUTCOMES_BY_STATE: dict[int, Outcome] = {
 # gRPC's message for a request that was never sent
 # (https://github.com/grpc/grpc/blob/master/src/core/load_balancing/pick_first/pick_first.cc).
 NOT_CONNECTED = "failed to connect to all addresses"
+# gRPC's only report of a TLS alert after the handshake, which is how TLS 1.3 rejects a client certificate. It cannot
+# be told apart from a corrupt record, so the failure stays retryable.
+TLS_ALERT = "TSI_DATA_CORRUPTED"
 # The reason and the start of the message for a node that lacks a call or a response field.
 OLDER_RELEASE = "OLDER_RELEASE"
 NODE_TOO_OLD = "the node is too old for this client and must be upgraded"
@@ -61,6 +64,8 @@ class Failure:
         if code == "UNIMPLEMENTED":
             reason = OLDER_RELEASE
             message = f"{NODE_TOO_OLD}: it does not implement the call, or the address is not a node's client port"
+        elif not reason and TLS_ALERT in message:
+            message += "; the node has probably rejected the client certificate, which may be expired or of another CA"
         return Failure(code, message or code, reason, outcome)
 
     @staticmethod
