@@ -193,8 +193,11 @@ async fn tenant_lists_and_drops_only_its_own_bucket_also_over_quota() {
     assert_eq!(listed["buckets"][1]["keys"], 1, "{listed}");
     assert_eq!(listed["buckets"][0]["keys"], 1, "{listed}");
     let endpoint = ring.endpoints().remove(0);
-    let line = format!("--endpoint {endpoint} bucket list --no-count");
-    assert!(run(&ring, &line).await.success().stdout.contains("a-new"));
+    let line = format!("--endpoint {endpoint} bucket list --no-count -o json");
+    assert_eq!(
+        run(&ring, &line).await.success().json()["buckets"][0]["name"],
+        "a"
+    );
 
     // In a pod, only the credentials name the cluster.
     let credentials = security.path().join("credentials");
@@ -202,8 +205,8 @@ async fn tenant_lists_and_drops_only_its_own_bucket_also_over_quota() {
     let mut in_pod = ring_command(&ring);
     in_pod.env_remove("DYNAMO_ENDPOINT").env_remove("DYNAMO_ADMIN");
     in_pod.env("DYNAMO_CREDENTIALS", &credentials);
-    let listed = run_with(in_pod, &["bucket", "list", "--no-count"], b"").await;
-    assert!(listed.success().stdout.contains("a-new"));
+    let listed = run_with(in_pod, &["bucket", "list", "--no-count", "-o", "json"], b"").await;
+    assert_eq!(listed.success().json()["buckets"][0]["name"], "a");
 
     let dropped = run(&ring, "bucket drop a --yes -o json").await.success().json();
     assert_eq!(dropped["deleted"], 1);
