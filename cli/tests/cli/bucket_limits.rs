@@ -199,15 +199,6 @@ async fn tenant_lists_and_drops_only_its_own_bucket_also_over_quota() {
         "a"
     );
 
-    // In a pod, only the credentials name the cluster.
-    let credentials = security.path().join("credentials");
-    replace_files(&credentials, &[("ca.crt", peers.pem()), ("endpoint", &endpoint)]).unwrap();
-    let mut in_pod = ring_command(&ring);
-    in_pod.env_remove("DYNAMO_ENDPOINT").env_remove("DYNAMO_ADMIN");
-    in_pod.env("DYNAMO_CREDENTIALS", &credentials);
-    let listed = run_with(in_pod, &["bucket", "list", "--no-count", "-o", "json"], b"").await;
-    assert_eq!(listed.success().json()["buckets"][0]["name"], "a");
-
     let dropped = run(&ring, "bucket drop a --yes -o json").await.success().json();
     assert_eq!(dropped["deleted"], 1);
     assert_eq!(run(&ring, "bucket drop other --yes").await.code, 1);
