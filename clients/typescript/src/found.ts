@@ -44,7 +44,19 @@ export class Found {
 
   constructor(
     fields: Partial<
-      Pick<Found, "bucket" | "key" | "values" | "context" | "deleted" | "expiresAt" | "data" | "map" | "fencingToken" | "fallbacksCounted">
+      Pick<
+        Found,
+        | "bucket"
+        | "key"
+        | "values"
+        | "context"
+        | "deleted"
+        | "expiresAt"
+        | "data"
+        | "map"
+        | "fencingToken"
+        | "fallbacksCounted"
+      >
     >,
   ) {
     this.bucket = fields.bucket ?? "";
