@@ -35,8 +35,8 @@ OUTCOMES_BY_STATE: dict[int, Outcome] = {
 # gRPC's message for a request that was never sent
 # (https://github.com/grpc/grpc/blob/master/src/core/load_balancing/pick_first/pick_first.cc).
 NOT_CONNECTED = "failed to connect to all addresses"
-# gRPC's only report of a TLS alert after the handshake, which is how TLS 1.3 rejects a client certificate. It cannot
-# be told apart from a corrupt record, so the failure stays retryable.
+# Part of gRPC's message for a TLS alert after the handshake, with which TLS 1.3 rejects a client certificate. A corrupt
+# TLS record causes the same message, so the failure stays retryable.
 TLS_ALERT = "TSI_DATA_CORRUPTED"
 # The reason and the start of the message for a node that lacks a call or a response field.
 OLDER_RELEASE = "OLDER_RELEASE"
