@@ -89,7 +89,7 @@ pub(crate) struct Global {
     )]
     pub(crate) endpoint: Vec<String>,
     /// Admin address of a node; repeat it to list alternatives [default: found through --endpoint, or
-    /// 127.0.0.1:7702, or found through the credentials]
+    /// 127.0.0.1:7702; the bucket commands then try the endpoints in the credentials directory]
     #[arg(
         long,
         global = true,
@@ -102,6 +102,9 @@ pub(crate) struct Global {
     pub(crate) endpoint_selection: Selection,
     #[arg(skip)]
     pub(crate) admin_selection: Selection,
+    /// True if any member can run the command, so that it need not fail if no local node responds.
+    #[arg(skip)]
+    pub(crate) accepts_any_member: bool,
     /// Credentials for a cluster with TLS: a directory with ca.crt, and either token or tls.crt and tls.key
     /// [default: /var/run/dynamo if it exists]
     #[arg(long, global = true, env = "DYNAMO_CREDENTIALS", value_name = "DIR")]

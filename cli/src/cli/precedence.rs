@@ -27,6 +27,7 @@ pub(crate) fn ignore_empty_env(command: Command) -> Command {
 pub(crate) fn apply_precedence(matches: &ArgMatches, global: &mut Global) {
     let on_command_line = |option| matches.value_source(option) == Some(ValueSource::CommandLine);
     global.is_bucket_on_command_line = on_command_line("bucket");
+    global.accepts_any_member = matches.subcommand_name() == Some("bucket");
     let source = |option| match matches.value_source(option) {
         Some(ValueSource::CommandLine) => AddressSource::CommandLine,
         Some(ValueSource::EnvVariable) => AddressSource::Environment,
@@ -48,5 +49,27 @@ pub(crate) fn apply_precedence(matches: &ArgMatches, global: &mut Global) {
     }
     if on_command_line("cluster") && !on_command_line("credentials") {
         global.credentials = None;
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use clap::{CommandFactory as _, FromArgMatches as _};
+
+    use super::*;
+    use crate::cli::Cli;
+
+    #[test]
+    fn only_bucket_commands_accept_any_member() {
+        for (line, expected) in [
+            ("dynamoctl bucket list", true),
+            ("dynamoctl quarantine", false),
+            ("dynamoctl status", false),
+        ] {
+            let matches = Cli::command().try_get_matches_from(line.split(' ')).unwrap();
+            let mut global = Cli::from_arg_matches(&matches).unwrap().global;
+            apply_precedence(&matches, &mut global);
+            assert_eq!(global.accepts_any_member, expected, "{line}");
+        }
     }
 }

@@ -166,7 +166,7 @@ pub(super) async fn addresses(global: &Global, port: Port) -> Result<Vec<String>
             _ if global.cluster.is_some() => {}
             Some(selecting) if selecting != port => return discover(global, port).await,
             // A single get or put must not pay for this check, and applications often cannot reach the admin port.
-            None if port == Port::Admin && has_only_credentials(global).await? => {
+            None if port == Port::Admin && should_follow_credentials(global).await? => {
                 return discover(global, port).await;
             }
             None if port == Port::Admin => check_pair(global).await?,
@@ -179,9 +179,10 @@ pub(super) async fn addresses(global: &Global, port: Port) -> Result<Vec<String>
 }
 
 /// Returns true if only the credentials directory names the cluster, and no local node responds at the default admin
-/// address, as in an application's pod.
-async fn has_only_credentials(global: &Global) -> Result<bool, Failure> {
-    if !global.endpoint.is_empty()
+/// address, as in an application's pod. A command for the local node must fail instead of reaching another member.
+async fn should_follow_credentials(global: &Global) -> Result<bool, Failure> {
+    if !global.accepts_any_member
+        || !global.endpoint.is_empty()
         || !global.admin.is_empty()
         || configured(global, Port::Client).await?.is_empty()
     {
