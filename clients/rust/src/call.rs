@@ -302,11 +302,14 @@ impl Shared {
         };
         self.cache.evict_nodes_only_rules();
         let known_epoch = self.router.known_epoch();
+        // With this flag, a removed member responds too, and names its successors. The first ring must come from a
+        // node that serves requests.
+        let with_primaries = self.router.ring().is_some();
         let reply = self.call(operation, |stub, attempt_timeout| {
             let request = with_timeout(
                 v1::GetRingRequest {
                     known_epoch,
-                    with_primaries: false,
+                    with_primaries,
                 },
                 attempt_timeout,
             );

@@ -8,7 +8,7 @@ use dynamo_proto::{
 use sha2::{Digest as _, Sha256};
 use tonic::Code;
 
-use crate::harness::{Cluster, ClusterSpec, count, get, put, reason_of, values};
+use crate::harness::{Cluster, ClusterSpec, count, get, put, reason_of, until, values};
 
 const HOUR_MS: u64 = 3_600_000;
 
@@ -190,4 +190,26 @@ async fn ring_lists_the_primaries_of_each_partition() {
             primaries.map(|entry| &entry.member_id).collect::<Vec<_>>()
         );
     }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn node_outside_the_ring_returns_routes_but_fails_pings() {
+    let cluster = Cluster::start(ClusterSpec::fast(4, 0).with_ring_size(3)).await;
+    let request = v1::GetRingRequest {
+        known_epoch: 0,
+        with_primaries: true,
+    };
+    let routes = async |node| {
+        let response = cluster.kv(node).get_ring(request).await.ok()?.into_inner();
+        let members = response.ring?.members.into_iter();
+        let addresses: Vec<_> = members.map(|member| member.client_address).collect();
+        Some((response.epoch, addresses, response.primaries))
+    };
+    until("the node returns the members' routes", || async {
+        let actual = routes(3).await;
+        actual.is_some() && actual == routes(0).await
+    })
+    .await;
+    let ping = cluster.kv(3).get_ring(v1::GetRingRequest::default()).await;
+    assert_eq!(ping.unwrap_err().code(), Code::Unavailable);
 }

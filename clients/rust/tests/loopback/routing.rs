@@ -136,6 +136,20 @@ async fn response_with_a_newer_epoch_triggers_a_ring_refresh() {
 }
 
 #[tokio::test]
+async fn ring_is_refreshed_from_removed_members() {
+    let cluster = Cluster::start(3).await;
+    let ring = Cluster::ring_of(3);
+    cluster.set_ring(&ring, &cluster.addresses());
+    let client = long_timeout_builder(&cluster).connect().await.unwrap();
+    for node in &cluster.nodes {
+        node.remove_from_ring();
+    }
+    cluster.set_ring(&with_epoch(&ring, 2), &cluster.addresses());
+    client.refresh_ring().await.unwrap();
+    assert_eq!(client.ring().unwrap().epoch(), 2);
+}
+
+#[tokio::test]
 async fn older_and_foreign_rings_are_rejected() {
     let cluster = Cluster::start(3).await;
     let ring = Cluster::ring_of(3);

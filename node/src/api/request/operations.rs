@@ -6,7 +6,8 @@ use bytes::Bytes;
 use dynamo_core::{
     access::{Action, Right},
     listing::PrefixSet,
-    types::PartitionId,
+    ring::Placement,
+    types::{MemberId, PartitionId},
 };
 use dynamo_proto::v1;
 
@@ -286,12 +287,28 @@ impl Operation<'_> {
 
     pub(crate) fn get_ring(self, request: v1::GetRingRequest) -> Result<v1::GetRingResponse, Failure> {
         self.api.security.check(self.requester, Action::Ring)?;
-        let rings = self.api.cluster.serving_rings()?;
-        let placement = rings.read_placement()?;
+        match self.api.cluster.serving_rings() {
+            Ok(rings) => Ok(self.ring_response(request, rings.me(), rings.read_placement()?)),
+            // A removed member may be a client's only source of routes. Other requests for the ring are pings,
+            // probes and handshakes, which must fail.
+            Err(failure) if request.with_primaries => {
+                let (me, ring) = self.api.cluster.membership.ring().ok_or(failure)?;
+                Ok(self.ring_response(request, &me, &Placement::new(ring)))
+            }
+            Err(failure) => Err(failure),
+        }
+    }
+
+    fn ring_response(
+        self,
+        request: v1::GetRingRequest,
+        me: &MemberId,
+        placement: &Placement,
+    ) -> v1::GetRingResponse {
         let ring = placement.ring();
         let mut response = v1::GetRingResponse {
             epoch: ring.epoch(),
-            member_id: rings.me().to_string(),
+            member_id: me.to_string(),
             cluster_id: ring.cluster_id().0.to_vec().into(),
             ..v1::GetRingResponse::default()
         };
@@ -304,7 +321,7 @@ impl Operation<'_> {
                 response.primaries = primaries.copied().map(u32::from).collect();
             }
         }
-        Ok(response)
+        response
     }
 
     /// Records a write that is rejected before its admission, and marks its failure as not applied.

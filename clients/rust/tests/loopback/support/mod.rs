@@ -161,6 +161,7 @@ struct Inner {
     script: Mutex<VecDeque<Action>>,
     replica_script: Mutex<VecDeque<Action>>,
     frozen: AtomicBool,
+    removed: AtomicBool,
     /// Encoded key states for `ReplicaGet`, separate from the shared table.
     copies: Mutex<BTreeMap<Bytes, Bytes>>,
     suspect: AtomicBool,
@@ -271,6 +272,7 @@ impl FakeNode {
             script: Mutex::default(),
             replica_script: Mutex::default(),
             frozen: AtomicBool::new(false),
+            removed: AtomicBool::new(false),
             copies: Mutex::default(),
             suspect: AtomicBool::new(false),
             behind: AtomicBool::new(false),
@@ -325,6 +327,11 @@ impl FakeNode {
     /// Discards the remaining script.
     pub fn clear_script(&self) {
         self.inner.script.lock().unwrap().clear();
+    }
+
+    /// Rejects `GetRing` without `with_primaries`, like a node that the ring no longer lists.
+    pub fn remove_from_ring(&self) {
+        self.inner.removed.store(true, Ordering::SeqCst);
     }
 
     /// Stops or resumes responding to requests.

@@ -657,8 +657,11 @@ impl KeyValue for Service {
         &self,
         request: Request<v1::GetRingRequest>,
     ) -> Result<Response<v1::GetRingResponse>, Status> {
-        let known_epoch = request.into_inner().known_epoch;
+        let known_epoch = request.get_ref().known_epoch;
         let action = self.begin(SeenRequest::GetRing { known_epoch }).await;
+        if self.0.removed.load(Ordering::SeqCst) && !request.get_ref().with_primaries {
+            return Err(status(Code::Unavailable, "NOT_READY", Vec::new()));
+        }
         Self::respond(action, || {
             let ring = self.0.state.ring.lock().unwrap();
             let Some((placement, addresses)) = &*ring else {
