@@ -57,8 +57,8 @@ const COSTS: &[Cost] = &[
     ("log syncs",                 [     3,      3,      0],   0),
     ("write system calls",        [     8,      8,      3],   0),
     ("waits for events",          [     3,      3,      3],   0),
-    ("allocations",               [   162,    163,     54],   1),
-    ("bytes allocated",           [ 63337,  69039,  17417], 200),
+    ("allocations",               [   163,    164,     54],   1),
+    ("bytes allocated",           [ 63349,  69051,  17417], 200),
 ];
 
 /// A row of [`COSTS`]: the figure's name, its values (put of a new key, overwriting put with a context, get),
